@@ -8,6 +8,7 @@ import signal
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,7 @@ from tests.bench import bench, page, report, run
 from tests.bench.contexts import figures as context_figures
 from tests.bench.contexts import plan as context_plan
 from tests.bench.contexts import run as context_run
-from tests.bench.figures import Result, gather
+from tests.bench.figures import AGENTS, Result, gather
 from tests.bench.machine import describe
 
 _BEGAN_S: Final = time.monotonic()
@@ -33,6 +34,7 @@ def _arguments() -> argparse.Namespace:
         metavar="NAME",
         help=f"this one beside the raw ones: {names}",
     )
+    parser.add_argument("--agents", type=int, choices=AGENTS, help="how many agents are stored at most")
     parser.add_argument("--json", action="store_true", help="JSON instead of a table")
     parser.add_argument("--write", action="store_true", help=f"also write the table to {page.PAGE.name}")
     parser.add_argument("--folder", type=Path, default=Path(_DATA_FOLDER), help="where data goes meanwhile")
@@ -52,6 +54,7 @@ def _measure(arguments: argparse.Namespace, folder: Path) -> list[Result]:
         readings = asyncio.run(context_run.run(folder, plan, arguments.only, _say))
         return gather(readings, context_figures.FIGURES)
     log_plan = bench.QUICK if arguments.quick else bench.FULL
+    log_plan = replace(log_plan, agents=arguments.agents or log_plan.agents)
     return gather(asyncio.run(run.run(folder, log_plan, arguments.only, _say)))
 
 
