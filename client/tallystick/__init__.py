@@ -76,7 +76,7 @@ if TYPE_CHECKING:
         TeamCheckpointDeletedEvent,
         TeamCheckpointEvent,
     )
-    from tallystick._model.json import JSON, JSONLike, PayloadRef
+    from tallystick._model.json import JSON, JSONLike, PayloadRef, pointer, split_pointer
     from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseChange, LeaseInfo
     from tallystick._model.log import (
         Appended,
@@ -92,6 +92,7 @@ if TYPE_CHECKING:
         Snapshot,
         StateDigest,
     )
+    from tallystick._model.names import quote, unquote
     from tallystick._model.schemas import Schema
     from tallystick._model.status import (
         ContextsStatus,
@@ -155,7 +156,8 @@ _NAMES: Final = {
         "TeamCheckpointDeletedEvent",
         "TeamCheckpointEvent",
     ),
-    "_model.json": ("JSON", "JSONLike", "PayloadRef"),
+    "_model.json": ("JSON", "JSONLike", "PayloadRef", "pointer", "split_pointer"),
+    "_model.names": ("quote", "unquote"),
     "_model.listings": ("AgentInfo", "BranchInfo", "ContextInfo", "LeaseChange", "LeaseInfo"),
     "_model.log": (
         "Appended",
@@ -355,9 +357,13 @@ __all__ = [
     "contexts",
     "history",
     "ops",
+    "pointer",
+    "quote",
     "schemas",
+    "split_pointer",
     "step",
     "steps",
     "supervise",
     "sync",
+    "unquote",
 ]
