@@ -40,6 +40,7 @@ class Reason(enum.StrEnum):
     CHECKPOINT_NOT_FOUND = "CHECKPOINT_NOT_FOUND"
     SEQ_NOT_FOUND = "SEQ_NOT_FOUND"
     TIME_NOT_FOUND = "TIME_NOT_FOUND"
+    PATH_NOT_FOUND = "PATH_NOT_FOUND"
     CHECKPOINT_EXISTS = "CHECKPOINT_EXISTS"
     TEAM_CHECKPOINT_NOT_FOUND = "TEAM_CHECKPOINT_NOT_FOUND"
     TEAM_CHECKPOINT_EXISTS = "TEAM_CHECKPOINT_EXISTS"
@@ -281,6 +282,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.BRANCH_NOT_FOUND: ErrorRule(
         NotFound, StatusCode.NOT_FOUND, "Check the name; `tallystick agent branches` lists the branches."
     ),
+    Reason.PATH_NOT_FOUND: ErrorRule(NotFound, StatusCode.NOT_FOUND, "Check the path, or read the whole state."),
     Reason.CHECKPOINT_NOT_FOUND: ErrorRule(
         NotFound, StatusCode.NOT_FOUND, "Check the name; `tallystick agent checkpoints` lists the checkpoints."
     ),
