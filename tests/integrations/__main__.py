@@ -1,0 +1,109 @@
+"""Runs the tests of each framework in an environment of its own: `make test-integrations`.
+
+Each folder here has the tests of one integration, and a `versions.toml`:
+
+    extra = "mcp"                           # of pyproject.toml
+    typed = ["client/tallystick/integrations/mcp"]    # checked by mypy with the newest versions
+    tests = ["trio"]                        # further packages that the tests need
+    [oldest]                                # the oldest versions that the extra allows
+    mcp = "2.0.0"
+    [newest]                                # the newest that were tested
+    mcp = "2.4.1"
+
+Environments are kept in `build/integrations/`. Arguments after `--` go to pytest.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
+NAMES = sorted(path.parent.name for path in HERE.glob("*/versions.toml"))
+BOTH_IN_CI = ("langgraph",)
+TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")
+TYPING = ("mypy", "grpc-stubs", "types-protobuf")
+
+
+def settings(name):
+    return tomllib.loads((HERE / name / "versions.toml").read_text())
+
+
+def install(name, versions):
+    """Creates or updates an environment, and returns its Python. `versions` is oldest, newest or today."""
+    wanted = settings(name)
+    folder = ROOT / "build" / "integrations" / f"{name}-{versions}"
+    python = folder / "bin" / "python"
+    uv = [sys.executable, "-m", "uv", "--quiet"]
+    if not python.exists():
+        subprocess.run([*uv, "venv", "--python", sys.executable, folder], check=True)
+    dev = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["dev"]
+    tools = [each for each in dev if each.replace(">", "=").split("=")[0] in (*TOOLS, *TYPING)]
+    if versions == "today":
+        packages = ["--upgrade", *wanted["newest"]]
+    else:
+        packages = [f"{package}=={version}" for package, version in wanted[versions].items()]
+    project = ["-e", f"{ROOT}[{wanted['extra']}]"]
+    command = [*uv, "pip", "install", "--python", python, *project, *packages, *tools, *wanted.get("tests", ())]
+    subprocess.run(command, check=True)
+    return python
+
+
+def passes(name, versions, pytest_arguments, *, types):
+    print(f"== {name}, {versions} versions", flush=True)
+    try:
+        python = install(name, versions)
+    except subprocess.CalledProcessError:
+        return False
+    cache = python.parent.parent / "cache"
+    commands = [["pytest", "-n0", "-o", f"cache_dir={cache}/pytest", str(HERE / name), *pytest_arguments]]
+    if types and versions != "oldest":
+        commands.append(["mypy", "--config-file", str(HERE / "mypy.ini"), "--cache-dir", f"{cache}/mypy"])
+        commands[-1] += settings(name)["typed"]
+    environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
+    codes = [
+        subprocess.run([python, "-m", *each], cwd=ROOT, env=environment, check=False).returncode for each in commands
+    ]
+    return not any(codes)
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.integrations", description=__doc__.splitlines()[0])
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"only these: {', '.join(NAMES)}")
+    parser.add_argument(
+        "--versions",
+        choices=("both", "ci", "oldest", "newest", "today"),
+        default="both",
+        help=f"ci: the newest, and both of {', '.join(BOTH_IN_CI)}; today: the newest that can be installed now",
+    )
+    parser.add_argument("--install", action="store_true", help="only install, and print the path of each Python")
+    parser.add_argument("--no-types", action="store_true", help="without mypy")
+    split = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
+    arguments = parser.parse_args(sys.argv[1:split])
+    if unknown := set(arguments.names) - set(NAMES):
+        parser.error(f"no such integration: {', '.join(sorted(unknown))}")
+    runs = [(name, each) for name in arguments.names or NAMES for each in _versions(name, arguments.versions)]
+    if arguments.install:
+        for run in runs:
+            print(install(*run))
+        return 0
+    failed = [run for run in runs if not passes(*run, sys.argv[split + 1 :], types=not arguments.no_types)]
+    for name, versions in failed:
+        print(f"FAILED {name}, {versions} versions")
+    print(f"environments: {len(runs) - len(failed)} passed, {len(failed)} failed")
+    return 1 if failed else 0
+
+
+def _versions(name, choice):
+    if choice == "both" or (choice == "ci" and name in BOTH_IN_CI):
+        return ("oldest", "newest")
+    return ("newest",) if choice == "ci" else (choice,)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
