@@ -2,7 +2,7 @@
 
 Values that are not JSON are refused before anything is sent: NaN and infinities, keys that are not strings, dates,
 dataclasses, sets. orjson would write NaN as null and dates as text, so values are checked first. They are encoded at
-once, so later changes by the caller have no effect on what is sent.
+once, so later changes by the caller have no effect on what is sent. Bytes are stored as strings (`binary.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import orjson
 
+from tallystick._model.binary import START_UTF8, from_stored, to_stored
 from tallystick.errors import Corrupt, Invalid, Reason
 
 
@@ -104,23 +105,25 @@ class PayloadRef(Mapping[str, "str | int"]):
         return hash(self.id)
 
 
-JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | int | float | bool | None"
-"""A decoded JSON value."""
+JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | bytes | int | float | bool | None"
+"""A decoded JSON value, which may hold bytes."""
 
 ObjectLike: TypeAlias = Mapping[str, Any]
 """A JSON object. Its values are checked at run time, since a TypedDict fits no narrower type of mapping."""
 
-JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | str | int | float | bool | None"
+JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | str | bytes | int | float | bool | None"
 """Values that are accepted as JSON.
 
-These are dicts, lists, tuples and scalars, but no subclasses of dict or list, and `PayloadRef`.
+These are dicts, lists, tuples, scalars and bytes, but no subclasses of dict or list, and `PayloadRef`.
 """
 
 MAX_DEPTH: Final = 200
 """Maximum nesting of a value; the nodes allow less. It also ends the check of a value that contains itself."""
 
 _OPTIONS: Final = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
-_PLAIN: Final = frozenset({str, int, bool, type(None)})
+_HAS_BYTES: Final = START_UTF8.decode()
+"""Stands for bytes in the first pass of `dumps`, which finds whether a value needs the slower second one."""
+_PLAIN: Final = frozenset({str, bytes, int, bool, type(None)})
 
 
 def encode(value: JSONLike) -> bytes:
@@ -141,9 +144,17 @@ def _encode(value: JSONLike) -> bytes:
     if type(value) not in _PLAIN:
         _check(value, depth=0)
     try:
-        return orjson.dumps(value, default=_encode_extra_types, option=_OPTIONS)
+        return dumps(value, _OPTIONS)
     except TypeError as error:  # a JSONEncodeError: an integer beyond 64 bits, or a lone surrogate
         raise Invalid(f"not JSON: {error}", reason=Reason.INVALID_JSON) from error
+
+
+def dumps(value: object, options: int = 0) -> bytes:
+    """Do the same as `orjson.dumps`, for a value that may hold bytes."""
+    text = orjson.dumps(value, default=_encode_extra_types, option=options)
+    if START_UTF8 not in text:
+        return text
+    return orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
 
 
 def _find_invalid(value: JSONLike) -> str:
@@ -197,6 +208,8 @@ def decode(text: bytes) -> JSON:
         value: JSON = orjson.loads(text)
     except orjson.JSONDecodeError as error:
         raise Corrupt(f"the node sent invalid JSON: {error}") from error
+    if START_UTF8 in text:
+        value = from_stored(value)
     return value
 
 
@@ -229,6 +242,8 @@ def _check(value: JSONLike, depth: int) -> None:
 def _encode_extra_types(value: object) -> object:
     if isinstance(value, PayloadRef):
         return value.to_json()
+    if type(value) is bytes:
+        return _HAS_BYTES
     raise TypeError(f"a value of type {type(value).__qualname__}")
 
 

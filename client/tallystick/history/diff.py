@@ -16,7 +16,7 @@ from typing import Literal
 
 import orjson
 
-from tallystick._model.json import JSON, PAYLOAD, pointer
+from tallystick._model.json import JSON, PAYLOAD, dumps, pointer
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def same(one: JSON, other: JSON) -> bool:
 
 def canonical(value: JSON) -> bytes:
     """Encode a value as canonical JSON, as the nodes do: compact, with sorted keys."""
-    return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
+    return dumps(value, orjson.OPT_SORT_KEYS)
 
 
 def digest(value: JSON) -> bytes:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, dumps
 from tallystick._model.log import Checkpoint, DecidedMutation
 from tallystick.errors import Compacted, Corrupt
 from tallystick.history.beginning import beginning
@@ -72,7 +72,7 @@ async def _base(agent: Agent, timeout_s: float | None) -> ExportedBase | None:
     if kept is None:
         return None
     there = await agent.rehydrate(seq=kept.seq, tail=0, timeout_s=timeout_s)
-    state = orjson.dumps(there.state, option=orjson.OPT_SORT_KEYS)
+    state = dumps(there.state, orjson.OPT_SORT_KEYS)
     if hashlib.sha256(state).digest() != kept.digest:
         raise Corrupt(f"the state at seq {kept.seq} does not match its digest")
     return ExportedBase(kept.seq, kept.hash, state)
@@ -168,4 +168,4 @@ def _end(chain: Chain, mutations: int, checkpoints: int, digest: bytes, sign: Si
 
 
 def _line(record: dict[str, JSON]) -> bytes:
-    return orjson.dumps(record, option=orjson.OPT_APPEND_NEWLINE)
+    return dumps(record, orjson.OPT_APPEND_NEWLINE)

@@ -15,7 +15,7 @@ from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.names import check_label, function_name, once_name
 from tallystick.runs.scope import Scope
-from tallystick.runs.values import Types, digest_of, to_json
+from tallystick.runs.values import Types, argument_json, digest_of, to_json
 
 ATTEMPTS: Final = 5
 """How often a failing step is tried in one call, unless `attempts` says otherwise."""
@@ -86,7 +86,7 @@ class StepFunction:
 
     def _to_json(self, name: str, value: object) -> JSON:
         try:
-            return to_json(value)
+            return argument_json(value)
         except Invalid as error:
             text = f"{self.label}: the argument {name!r}: {error.message}. Connections belong into globals or closures"
             raise Invalid(text, reason=error.reason, metadata=error.metadata) from None

@@ -20,7 +20,7 @@ from tallystick.runs.pause import PauseGrants
 from tallystick.runs.question import Question, schema_of
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
-from tallystick.runs.values import to_json
+from tallystick.runs.values import argument_json
 
 if TYPE_CHECKING:
     from tallystick._rpc.environment import Environment
@@ -141,7 +141,7 @@ def _arguments(function: Callable[..., object], args: tuple[object, ...]) -> JSO
         given = [*function.args, function.keywords, *given]
         function = function.func
     try:
-        return to_json(given)
+        return argument_json(given)
     except Invalid as error:
         text = f"an argument of the run: {error.message}. Connections belong into globals or closures"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None

@@ -15,11 +15,13 @@ import types
 import typing
 import warnings
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
 
-from tallystick._model.json import JSON, MAX_DEPTH, decode, encode
+from tallystick._model.binary import START_UTF8
+from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps, encode
 from tallystick.errors import Invalid, Reason
 
 if TYPE_CHECKING:
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 DIGEST_CHARS: Final = 16
 """Length of a digest in names. A collision would need billions of different calls in one run."""
 
-_KEPT: Final = frozenset({str, int, bool, type(None)})
+_KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
 _JSON_TYPES: Final = frozenset({str, int, float, bool, None, type(None), dict, list, object, typing.Any})
 """Annotations whose values JSON returns unchanged."""
 
@@ -44,9 +46,25 @@ def to_json(value: object) -> JSON:
     return converted
 
 
+def argument_json(value: object) -> JSON:
+    """Do the same as `to_json`, but with text for bytes in UTF-8: both name the same call."""
+    return _with_text(to_json(value))
+
+
+def _with_text(value: JSON) -> JSON:
+    if isinstance(value, dict):
+        return {key: _with_text(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_text(item) for item in value]
+    if isinstance(value, bytes):
+        with suppress(UnicodeDecodeError):
+            return value.decode()
+    return value
+
+
 def digest_of(value: JSON) -> str:
     """Return a digest of a JSON value, which does not depend on the order of keys."""
-    text = orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
+    text = dumps(value, orjson.OPT_SORT_KEYS)
     return hashlib.sha256(text).hexdigest()[:DIGEST_CHARS]
 
 
@@ -77,7 +95,10 @@ class Types:
         if name not in self._adapters:
             self._adapters[name] = _adapter(self._annotation(name))
         adapter = self._adapters[name]
-        return value if adapter is None else adapter.validate_json(encode(value))
+        if adapter is None:
+            return value
+        text = encode(value)
+        return adapter.validate_python(value, strict=False) if START_UTF8 in text else adapter.validate_json(text)
 
     def _annotation(self, name: str) -> object:
         if self._hints is None:
@@ -154,7 +175,7 @@ def _key(key: object) -> str:
 
 
 def _sort_key(value: JSON) -> bytes:
-    return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
+    return dumps(_with_text(value), orjson.OPT_SORT_KEYS)
 
 
 def _convert_other(value: object, depth: int) -> JSON:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import orjson
 
 from tallystick import JSON
+from tallystick._model.binary import from_stored
 from tallystick.errors import Invalid
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.text_files import decode_text
@@ -12,17 +13,18 @@ from tallystick_node.core.json_values import parse_json
 
 
 def read_json(data: bytes, name: str) -> JSON:
-    """Parse the content of the JSON file `name`.
+    """Parse the content of the JSON file `name`. Bytes are read as commands print them.
 
     Raises:
         CliError: it is not JSON, or has an integer beyond 64 bits.
     """
     try:
-        return parse_json(decode_text(data).encode(), name)
+        value: JSON = from_stored(parse_json(decode_text(data).encode(), name))
     except ValueError as error:
         raise CliError(f"{name}: {error}", ExitCode.USAGE) from error
     except Invalid as error:
         raise CliError(error.message, ExitCode.USAGE) from error
+    return value
 
 
 def read_value(text: str) -> tuple[JSON, bool]:
@@ -36,7 +38,7 @@ def read_value(text: str) -> tuple[JSON, bool]:
     except orjson.JSONDecodeError:
         return text, False
     try:
-        return parse_json(text.encode(), "VALUE"), True
+        return from_stored(parse_json(text.encode(), "VALUE")), True
     except Invalid as error:
         advice = "Text is stored as it is: write it in double quotes inside of single ones, such as '\"123\"'."
         raise CliError(error.message, ExitCode.USAGE, advice) from error

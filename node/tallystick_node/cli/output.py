@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from tallystick._model.json import dumps
 from tallystick_node.cli.printable import one_line
 from tallystick_node.cli.units import UNIT_SECONDS
 
@@ -48,7 +49,7 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Text]], *, title: str 
 def write_json(value: object, *, indent: bool = True) -> None:
     """Print a JSON document: indented, or as a line of JSON Lines (`indent=False`)."""
     options = orjson.OPT_APPEND_NEWLINE | (orjson.OPT_INDENT_2 if indent else 0)
-    sys.stdout.write(_escaped(orjson.dumps(value, option=options).decode()))
+    sys.stdout.write(_escaped(dumps(value, options).decode()))
     sys.stdout.flush()
 
 
@@ -70,12 +71,12 @@ def _has(character: str) -> bool:
 
 def indented_json(value: object) -> str:
     """Return indented JSON, with keys in their order."""
-    return orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
+    return dumps(value, orjson.OPT_INDENT_2).decode()
 
 
 def compact_json(value: object, limit: int | None = None) -> str:
     """Return JSON on one line, cut after `limit` characters."""
-    text = orjson.dumps(value).decode()
+    text = dumps(value).decode()
     return text if limit is None or len(text) <= limit else text[: limit - 1] + "…"
 
 
