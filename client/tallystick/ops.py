@@ -17,7 +17,7 @@ from tallystick._model.json import JSONLike, encode
 from tallystick._model.log import Operation, OperationKind
 from tallystick.errors import Invalid, Reason
 
-__all__ = ["Operation", "OperationKind", "append", "delete", "increment", "insert", "merge", "replace", "set"]
+__all__ = ["Operation", "OperationKind", "add", "append", "delete", "increment", "insert", "merge", "replace", "set"]
 
 _POINTER: Final = re.compile(r"(?:/(?:[^~/]|~[01])*)*")
 
@@ -25,6 +25,14 @@ _POINTER: Final = re.compile(r"(?:/(?:[^~/]|~[01])*)*")
 def set(path: str, value: JSONLike) -> Operation:  # noqa: A001 - the words of the wire, always used as `ops.set`
     """Set the value at the path. Missing parents are created as objects."""
     return Operation(OperationKind.SET, _pointer(path), encode(value))
+
+
+def add(path: str, value: JSONLike) -> Operation:
+    """Set the value at the path unless there is one, as `dict.setdefault` does. `None` counts as a value.
+
+    The log records the outcome: a `set`, or no operation. All nodes must be upgraded to this version.
+    """
+    return Operation(OperationKind.ADD, _pointer(path), encode(value))
 
 
 def delete(path: str) -> Operation:

@@ -55,6 +55,7 @@ _KINDS: Final = {
     OperationKind.INSERT: state_pb2.OPERATION_KIND_INSERT,
     OperationKind.INCREMENT: state_pb2.OPERATION_KIND_INCREMENT,
     OperationKind.REPLACE: state_pb2.OPERATION_KIND_REPLACE,
+    OperationKind.ADD: state_pb2.OPERATION_KIND_ADD,
 }
 _KINDS_BACK: Final = {number: kind for kind, number in _KINDS.items()}
 

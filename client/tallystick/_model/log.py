@@ -74,6 +74,8 @@ class OperationKind(enum.StrEnum):
     INSERT = "insert"
     INCREMENT = "increment"
     REPLACE = "replace"
+    ADD = "add"
+    """Only in requests: a log has a `SET` in its place, or nothing."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ These are the rules of the nodes (docs/reference/api.md, Operations), and the te
 difference would give the offline agent another state than the committed one.
 
 - States are never modified: changed parts are copied, and all others are shared.
-- SET, APPEND, MERGE and INCREMENT create missing parents as objects; DELETE and INSERT require an existing target.
+- SET, ADD, APPEND, MERGE and INCREMENT create missing parents as objects; DELETE and INSERT need an existing target.
 - Size limits are checked only by the nodes, when the entries are sent.
 """
 
@@ -26,7 +26,7 @@ _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,9}")
 _INT_MIN: Final = -(2**63)
 _INT_MAX: Final = 2**64 - 1
 _MAKES_PARENTS: Final = frozenset(
-    {OperationKind.SET, OperationKind.APPEND, OperationKind.MERGE, OperationKind.INCREMENT}
+    {OperationKind.SET, OperationKind.ADD, OperationKind.APPEND, OperationKind.MERGE, OperationKind.INCREMENT}
 )
 
 _Change = Callable[[Side], Side]
@@ -78,6 +78,8 @@ def _leaf(kind: OperationKind, value: JSON) -> _Change:
     match kind:
         case OperationKind.DELETE:
             return _delete
+        case OperationKind.ADD:
+            return lambda current: value if isinstance(current, MissingType) else current
         case OperationKind.MERGE:
             return lambda current: _merge_patch(current, value)
         case OperationKind.APPEND:

@@ -44,6 +44,8 @@ class _OperationKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Operati
     """add the number to the number at path; a missing one counts as 0"""
     OPERATION_KIND_REPLACE: _OperationKind.ValueType  # 7
     """replace the whole state (path is empty)"""
+    OPERATION_KIND_ADD: _OperationKind.ValueType  # 8
+    """SET unless the path has a value. Only in requests: the committed mutation has a SET in its place, or nothing."""
 
 class OperationKind(_OperationKind, metaclass=_OperationKindEnumTypeWrapper): ...
 
@@ -62,6 +64,8 @@ OPERATION_KIND_INCREMENT: OperationKind.ValueType  # 6
 """add the number to the number at path; a missing one counts as 0"""
 OPERATION_KIND_REPLACE: OperationKind.ValueType  # 7
 """replace the whole state (path is empty)"""
+OPERATION_KIND_ADD: OperationKind.ValueType  # 8
+"""SET unless the path has a value. Only in requests: the committed mutation has a SET in its place, or nothing."""
 Global___OperationKind: _TypeAlias = OperationKind  # noqa: Y015
 
 class _ContextChange:

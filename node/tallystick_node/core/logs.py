@@ -23,12 +23,12 @@ from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.hashing import hash_mutation
 from tallystick_node.core.json_values import digest_json, format_pointer
 from tallystick_node.core.merges import record_merges
-from tallystick_node.core.operations import apply_operation
-from tallystick_node.core.types import MAIN, Applied, LogRecord, RememberedKey
+from tallystick_node.core.operations import apply_operation, is_needless
+from tallystick_node.core.types import MAIN, Applied, LogRecord, OperationKind, RememberedKey
 
 if TYPE_CHECKING:
     from tallystick_node.core.tables import Tables
-    from tallystick_node.core.types import Idempotency, Mutation, Target
+    from tallystick_node.core.types import Idempotency, Mutation, Operation, Target
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,24 +166,44 @@ class DeleteResult:
     replayed: bool = False
 
 
-def apply_mutations(document: EditableState, mutations: Sequence[Mutation]) -> None:
-    """Apply mutations to a state, which the caller then commits or rolls back.
+def apply_mutations(document: EditableState, mutations: tuple[Mutation, ...]) -> tuple[Mutation, ...]:
+    """Apply mutations to a state, which the caller then commits or rolls back. Return them as they are stored.
+
+    A stored mutation has a SET for each ADD that set a value, and nothing for the others. So no reader of a log needs
+    to know ADD, older clients included.
 
     Raises:
         Refused: an operation does not fit, or the state gets too large. The state may be partly changed.
     """
+    resolved: dict[int, Mutation] = {}
     for at, mutation in enumerate(mutations):
-        for operation in mutation.operations:
+        kept: dict[int, Operation] = {}
+        for index, operation in enumerate(mutation.operations):
             try:
-                apply_operation(document, operation)
+                if not mutation.pieces:
+                    apply_operation(document, operation)
+                elif not is_needless(document, operation):
+                    is_add = operation.kind is OperationKind.ADD
+                    kept[index] = operation._replace(kind=OperationKind.SET) if is_add else operation
+                    apply_operation(document, kept[index])
             except Refused as refused:
                 refused.metadata.update(mutation=str(at), path=format_pointer(operation.tokens))
                 raise
+        if mutation.pieces:
+            resolved[at] = _with_operations(mutation, kept)
     if document.size_bytes > limits.STATE_BYTES:
         raise QuotaExceeded(
             f"the state would have {document.size_bytes} bytes",
             metadata={"limit": str(limits.STATE_BYTES), "size_bytes": str(document.size_bytes)},
         )
+    return tuple([resolved.get(at, each) for at, each in enumerate(mutations)]) if resolved else mutations
+
+
+def _with_operations(mutation: Mutation, kept: dict[int, Operation]) -> Mutation:
+    """Return a mutation with only these of its operations, which are given by their indexes."""
+    before, *serialized, after = mutation.pieces
+    raw = b"".join([before, *[serialized[index] for index in kept], after])
+    return mutation._replace(raw=raw, operations=tuple(kept.values()), pieces=())
 
 
 def chain_mutations(
@@ -244,11 +264,13 @@ def _append(tables: Tables, command: Append) -> Applied:
     rising = schemas.find_version_changes(tables, log, command.mutations)
     document = EditableState.empty() if is_new else tables.document(log)
     try:
-        apply_mutations(document, command.mutations)
+        stored = apply_mutations(document, command.mutations)
     except Refused:
         document.rollback()
         raise
     document.commit()
+    if stored is not command.mutations:
+        command = replace(command, mutations=stored)
     key = command.idempotency
     if key is not None and _is_plain(log, command, rising):
         return _store_plain(tables, log, command, key, document)

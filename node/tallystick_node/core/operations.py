@@ -1,6 +1,7 @@
 """Apply operations to a state.
 
 - An operation that does not fit raises `Invalid`, and the caller rolls the state back.
+- ADD is not applied: `apply_mutations` replaces it by a SET, or leaves it out.
 - SET, APPEND, MERGE and INCREMENT create missing parents as objects. DELETE and INSERT need an existing target.
 - A path leads only through objects and lists; null is neither.
 - Values are parsed when they are applied, so that a state shares no objects with a command.
@@ -55,6 +56,13 @@ def apply_operation(document: EditableState, operation: Operation) -> None:
         Invalid: it does not fit the state, which may be partly changed and must be rolled back.
     """
     _APPLY[operation.kind](document, operation)
+
+
+def is_needless(document: EditableState, operation: Operation) -> bool:
+    """Return whether an operation is an ADD whose path has a value. Raises as `apply_operation`."""
+    if operation.kind is not OperationKind.ADD:
+        return False
+    return not isinstance(_value_at(_locate(document, operation.tokens)), _Missing)
 
 
 def _set(document: EditableState, operation: Operation) -> None:

@@ -409,7 +409,7 @@ def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEve
     Raises:
         Refused: a payload does not exist, or the state cannot be changed so; nothing was changed.
     """
-    mutations = (command.mutation,)
+    mutations: tuple[Mutation, ...] = (command.mutation,)
     changes_state = isinstance(command, EndStep) and bool(command.mutation.operations)
     if isinstance(command, EndStep) and changes_state:
         schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
@@ -418,7 +418,7 @@ def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEve
     rising = schemas.find_version_changes(tables, log, mutations) if changes_state else ()
     document = tables.document(log) if log.number <= tables.last_log else EditableState.empty()
     try:
-        apply_mutations(document, mutations)
+        mutations = apply_mutations(document, mutations)
     except Refused:
         document.rollback()
         raise

@@ -101,7 +101,7 @@ def decide(tables: Tables, command: Transact) -> Applied:
         times = [log.time_unix_ms for _, log in appending if log is not None]
         command = replace(command, time_unix_ms=max(command.time_unix_ms, *times, 0))
     documents = dict(zip([at for at, _ in appending], load_states(tables, [log for _, log in appending]), strict=True))
-    _apply_parts(command, documents)
+    command = _apply_parts(command, documents)
     events: list[MutationEvent] = []
     keys = keys_of_parts(command)
     outcomes = [_seen(part) for part in command.parts]
@@ -133,18 +133,20 @@ def load_states(tables: Tables, logs: Iterable[LogRecord | None]) -> Iterator[Ed
         yield document
 
 
-def _apply_parts(command: Transact, documents: Mapping[int, EditableState]) -> None:
-    """Apply all parts to their states. If one is refused, roll all states back and raise the error."""
+def _apply_parts(command: Transact, documents: Mapping[int, EditableState]) -> Transact:
+    """Apply all parts to their states, and return them as they are stored. If one is refused, roll all states back."""
+    parts = list(command.parts)
     try:
         for at, document in documents.items():
             with _add_part_to_error(at, command.parts[at]):
-                apply_mutations(document, command.parts[at].mutations)
+                parts[at] = parts[at]._replace(mutations=apply_mutations(document, parts[at].mutations))
     except Refused:
         for document in documents.values():
             document.rollback()
         raise
     for document in documents.values():
         document.commit()
+    return replace(command, parts=tuple(parts))
 
 
 @contextmanager

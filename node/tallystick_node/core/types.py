@@ -35,6 +35,7 @@ class OperationKind(enum.IntEnum):
     INSERT = 5
     INCREMENT = 6
     REPLACE = 7
+    ADD = 8
 
 
 class Operation(NamedTuple):
@@ -56,6 +57,8 @@ class Mutation(NamedTuple):
             one.
         merged: the point of another branch that it brings, or None.
         takes_back: the mutations whose effect it takes back, or None.
+        pieces: if it has an ADD: `raw` cut into the bytes before its operations, each operation with ADD as SET, and
+            the rest. Else empty.
     """
 
     raw: bytes
@@ -65,6 +68,7 @@ class Mutation(NamedTuple):
     schema_version: int = 0
     merged: MergedBranch | None = None
     takes_back: SeqRange | None = None
+    pieces: tuple[bytes, ...] = ()
 
 
 class Target(NamedTuple):

@@ -2,7 +2,8 @@
 
 - `validate_mutation` checks everything that does not depend on a state, once, on the node that proposes the mutation.
 - `decode_mutation` does not check again. What it cannot read was written by a newer version.
-- A mutation is serialized once. These bytes are hashed, stored and returned to clients.
+- A mutation is serialized once. These bytes are hashed, stored and returned to clients. Those of a mutation with an ADD
+  are cut and joined, not serialized again, so that nodes with different protobuf libraries get the same hash.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ _tokens: Final = lru_cache(limits.PATHS_IN_MEMORY)(parse_pointer)
 _KINDS: Final[Mapping[int, OperationKind]] = {int(kind): kind for kind in OperationKind}
 
 _SET: Final = OperationKind.SET
+_ADD: Final = OperationKind.ADD
+
+_OPERATION_TAG: Final = 0x12
+_KIND_ADD: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_ADD).SerializeToString()
+_KIND_SET: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_SET).SerializeToString()
 
 
 def decode_mutation(raw: bytes) -> Mutation:
@@ -65,7 +71,40 @@ def decode_mutation(raw: bytes) -> Mutation:
         message.schema_version,
         _merged(message) if message.HasField("merged") else None,
         _takes_back(message) if message.reverts or message.HasField("takes_back") else None,
+        find_pieces(raw, operations),
     )
+
+
+def find_pieces(raw: bytes, operations: Sequence[Operation]) -> tuple[bytes, ...]:
+    """Return `Mutation.pieces` for the result of `serialize_mutation`.
+
+    Fields are serialized in the order of their numbers: the mutation's kind if it has one, then its operations, each of
+    which begins with its own kind.
+    """
+    for operation in operations:  # hot path: `any` is slower
+        if operation.kind is _ADD:
+            break
+    else:
+        return ()
+    at = 0 if raw[0] == _OPERATION_TAG else _field_content(raw, 0)[1]
+    pieces = [raw[:at]]
+    for operation in operations:
+        start, end = _field_content(raw, at)
+        is_add = operation.kind is _ADD
+        pieces.append(raw[at:start] + _KIND_SET + raw[start + len(_KIND_ADD) : end] if is_add else raw[at:end])
+        at = end
+    return (*pieces, raw[at:])
+
+
+def _field_content(raw: bytes, at: int) -> tuple[int, int]:
+    """Return start and end of the content of a protobuf field with a tag of one byte and a length."""
+    length = shift = 0
+    while True:
+        at += 1
+        length |= (raw[at] & 0x7F) << shift
+        shift += 7
+        if raw[at] < 0x80:
+            return at + 1, at + 1 + length
 
 
 def mutations_before(raw: bytes) -> int:
@@ -179,6 +218,7 @@ def _admitted(
         message.schema_version,
         _merged(message) if message.HasField("merged") else None,
         _takes_back(message) if message.reverts or message.HasField("takes_back") else None,
+        find_pieces(raw, operations),
     )
 
 

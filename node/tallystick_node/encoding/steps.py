@@ -26,7 +26,7 @@ from tallystick_node.encoding.bodies import encode_fields
 from tallystick_node.encoding.causality import admit_observed
 from tallystick_node.encoding.errors import Malformed
 from tallystick_node.encoding.fields import check_bytes, check_idempotency, check_number, check_target
-from tallystick_node.encoding.mutations import admit_operations, admit_payloads, serialize_mutation
+from tallystick_node.encoding.mutations import admit_operations, admit_payloads, find_pieces, serialize_mutation
 
 
 def encode_step_command(command: StepCommand) -> log_pb2.Command:
@@ -230,4 +230,5 @@ def _mutation(
         message.schema_version = schema_version
     payloads = admit_payloads("result", payload, *[operation.value for operation in admitted])
     message.payloads.extend(payloads)
-    return Mutation(serialize_mutation(message), admitted, payloads, seen, message.schema_version)
+    raw = serialize_mutation(message)
+    return Mutation(raw, admitted, payloads, seen, message.schema_version, pieces=find_pieces(raw, admitted))

@@ -8,7 +8,7 @@ satisfies the requested consistency, then queries the database.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -32,6 +32,7 @@ from tallystick_node.encoding.fields import check_target
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.feed.feed import Feed
 from tallystick_node.feed.filter import Batch, EventFilter
+from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import Asked, SchemaChecks
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
@@ -139,6 +140,7 @@ class LogService:
         """
         if write.checkpoint is not None:
             await self._access.wait_begun(write.timeout_s)
+        await catch_up_for_adds(self._access, self._version, _operations(mutations), write.timeout_s)
         (decided,) = await self._checks.decide([self._encode_append(write, mutations, epoch)], write.timeout_s)
         return _unwrap_append(decided)
 
@@ -179,6 +181,8 @@ class LogService:
         """
         if any(write.checkpoint is not None for write, _, _ in appends):
             await self._access.wait_begun(timeout_s)
+        operations = _operations(mutation for _, mutations, _ in appends for mutation in mutations)
+        await catch_up_for_adds(self._access, self._version, operations, timeout_s)
         admitted = [self._encode_or_refuse(*append) for append in appends]
         outcomes = await self._checks.decide([each for each in admitted if isinstance(each, Asked)], timeout_s)
         decided = iter(outcomes)
@@ -193,6 +197,7 @@ class LogService:
             return error
 
     def _encode_append(self, write: WriteOptions, mutations: Sequence[state_pb2.Mutation], epoch: int) -> Asked:
+        check_adds(self._version(), _operations(mutations))
         command = Append(
             time_unix_ms=self._clock_ms(),
             target=write.target,
@@ -335,6 +340,11 @@ class LogService:
                     yield batch
             except (DatabaseDamagedError, DiskFailedError) as error:
                 raise self._access.stop_for_damage(error) from error
+
+
+def _operations(mutations: Iterable[state_pb2.Mutation]) -> Iterator[state_pb2.Operation]:
+    for mutation in mutations:
+        yield from mutation.operations
 
 
 def _unwrap_append(outcome: Outcome | Refused) -> AppendResult:

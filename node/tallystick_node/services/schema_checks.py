@@ -254,7 +254,7 @@ class SchemaChecks:
         mark = state.document.mark()
         try:
             rising = schemas.version_changes_at(state.newest, state.present, state.log.seq, command.mutations)
-            apply_mutations(state.document, command.mutations)
+            stored = apply_mutations(state.document, command.mutations)
         except Refused:
             state.document.rollback_to(mark)
             return
@@ -267,8 +267,8 @@ class SchemaChecks:
             except SchemaViolation:
                 state.document.rollback_to(mark)
                 raise
-        events = chain_mutations(state.log, 0, command.time_unix_ms, command.actor, command.mutations)
-        state.log = next_log_record(state.log, events[-1], command.mutations, state.document)
+        events = chain_mutations(state.log, 0, command.time_unix_ms, command.actor, stored)
+        state.log = next_log_record(state.log, events[-1], stored, state.document)
         state.present = present
 
     def _check_value(

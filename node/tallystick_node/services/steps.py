@@ -35,6 +35,7 @@ from tallystick_node.encoding.steps import (
     turn_begun_mutation,
     turn_ended_mutation,
 )
+from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.logs import WriteOptions
 from tallystick_node.services.replicated_log import (
     Consistency,
@@ -193,6 +194,8 @@ class StepService:
         if end.operations and end.refused_change:
             raise Invalid("a change is either made or refused", metadata={"field": "refused_change"})
         await self._wait_may_change_state(write.timeout_s)
+        await catch_up_for_adds(self._access, lambda: self._cluster.version, end.operations, write.timeout_s)
+        check_adds(self._cluster.version, end.operations)
         mutation = completed_mutation(
             name,
             attempt,

@@ -24,6 +24,7 @@ from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.encoding.teams import keyed_checkpoint, keyed_transaction
+from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.pages import Page
@@ -104,6 +105,9 @@ class TeamService:
             Undecided: the transaction may have been committed; retry with the same key.
         """
         await self._access.wait_begun(timeout_s)
+        operations = [each for part in parts for mutation in part.mutations for each in mutation.operations]
+        await catch_up_for_adds(self._access, self._version, operations, timeout_s)
+        check_adds(self._version(), operations)
         version = 2 if self._version() >= 2 else 0
         offsets = mutation_offsets([(part.target, len(part.mutations)) for part in parts], by_name=version > 0)
         admitted = tuple(
