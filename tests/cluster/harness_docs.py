@@ -238,7 +238,7 @@ def cli_command(*names: str) -> click.Command:
     command: click.Command = cli
     for name in names:
         assert isinstance(command, click.Group)
-        found = command.getcli_command(click.Context(command), name)
+        found = command.get_command(click.Context(command), name)
         assert found is not None, f"there is no `tallystick {' '.join(names)}`"
         command = found
     return command
