@@ -67,7 +67,7 @@ Row = tuple[Request, Reason]
 REFUSED_BEFORE: Final[dict[str, Row]] = {
     "no mutation": (pb.AppendRequest(agent=REF), Reason.INVALID_REQUEST),
     "1001 mutations": (pb.AppendRequest(agent=REF, mutations=[ONE] * 1001), Reason.TOO_LARGE),
-    "101 operations": (append(*[operation()] * 101), Reason.TOO_LARGE),
+    "10,001 operations": (append(*[operation()] * 10_001), Reason.TOO_LARGE),
     "mutation over 1 MiB": (append_value(b'"' + b"x" * (1 << 20) + b'"'), Reason.TOO_LARGE),
     "command over 2 MiB": (pb.AppendRequest(agent=REF, mutations=[LARGE] * 3), Reason.TOO_LARGE),
     "pointer without slash": (append(operation(path="n")), Reason.INVALID_POINTER),

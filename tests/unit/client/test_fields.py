@@ -70,7 +70,9 @@ def type_name(owner: type, name: str) -> str:
 def load_modules() -> None:
     for package in (tallystick, tallystick_node):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if not module.name.endswith("__main__") and "_pb2" not in module.name and "pytest" not in module.name:
+            if not re.search(
+                r"__main__|_pb2|pytest|\.integrations\.|\.savers", module.name
+            ):  # the last need frameworks
                 importlib.import_module(module.name)
 
 

@@ -51,7 +51,7 @@ def test_json_comes_back_as_it_went(value: JSON) -> None:
         {1: "a"},
         {"a": {None: 1}},
         {1, 2},
-        b"bytes",
+        bytearray(b"bytes"),
         datetime(2024, 1, 1, tzinfo=UTC),
         uuid.UUID(int=1),
         Colour.RED,

@@ -152,7 +152,7 @@ BIG = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_SET, path="/big", value=
         (lambda: completed_mutation("s", 1, b"", "", refused_change=LONG), Reason.TOO_LARGE, "refused_change"),
         (lambda: completed_mutation("s", 1, b"", "", refused_change=b"{"), Reason.INVALID_JSON, "refused_change"),
         (lambda: completed_mutation("s", 1, b"", "", operations=[BIG, BIG]), Reason.TOO_LARGE, "mutation"),
-        (lambda: completed_mutation("s", 1, b"", "", operations=[SET] * 101), Reason.TOO_LARGE, "operations"),
+        (lambda: completed_mutation("s", 1, b"", "", operations=[SET] * 10_001), Reason.TOO_LARGE, "operations"),
         (lambda: completed_mutation("s", 1, b"[" * 100 + b"]" * 100, ""), Reason.TOO_DEEP, "result"),
         (lambda: failed_mutation("s", 1, Failure("x" * 201, ""), ""), Reason.TOO_LARGE, "error.type"),
         (lambda: failed_mutation("s", 1, Failure("", "x" * 20_000), ""), Reason.TOO_LARGE, "error.message"),
