@@ -18,10 +18,8 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-import orjson
-
 from tallystick._client import Client
-from tallystick._model.json import JSON, PAYLOAD, PayloadRef
+from tallystick._model.json import JSON, PAYLOAD, PayloadRef, dumps
 from tallystick.errors import Invalid, Reason
 
 T = TypeVar("T")
@@ -44,18 +42,19 @@ _SHARED_BYTES: Final = 256 * 1024  # a payload that holds several values is comp
 _TRANSFERS: Final = 8  # at a time
 
 
-async def pack(client: Client, value: object, *, inline_bytes: int = INLINE_BYTES) -> JSON:
+async def pack(client: Client, value: object, *, inline_bytes: int = INLINE_BYTES, keep_order: bool = False) -> JSON:
     """Return the form of a value that can be stored in an operation, an event or metadata.
 
     Tuples come back as lists, and subclasses of JSON types as those types. The result may be the value itself.
 
     Args:
         inline_bytes: a value that is larger as JSON text is stored as a payload.
+        keep_order: keep the order of keys, by storing the value as text. Nodes return a state with sorted keys.
 
     Raises:
         Invalid: the value is not JSON or bytes.
     """
-    stored, size_bytes = _inline(value, inline_bytes)
+    stored, size_bytes = _inline(value, inline_bytes, keep_order=keep_order)
     return stored if size_bytes <= inline_bytes else await _put(client, value)
 
 
@@ -69,7 +68,12 @@ async def unpack(client: Client, stored: JSON) -> JSON:
 
 
 async def pack_all(
-    client: Client, values: Iterable[object], *, inline_bytes: int = INLINE_BYTES, total_bytes: int = TOTAL_BYTES
+    client: Client,
+    values: Iterable[object],
+    *,
+    inline_bytes: int = INLINE_BYTES,
+    total_bytes: int = TOTAL_BYTES,
+    keep_order: bool = False,
 ) -> list[JSON]:
     """Pack values for one mutation. If they exceed `total_bytes` together, the largest go to payloads that they share.
 
@@ -77,7 +81,7 @@ async def pack_all(
         Invalid: a value is not JSON or bytes; or `TOO_LARGE`, the references alone exceed `total_bytes`.
     """
     given = list(values)
-    inlined = [_inline(value, inline_bytes) for value in given]
+    inlined = [_inline(value, inline_bytes, keep_order=keep_order) for value in given]
     packed = [stored for stored, _ in inlined]
     large = [index for index, (_, size) in enumerate(inlined) if size > inline_bytes]
     small = {index: size for index, (_, size) in enumerate(inlined) if size <= inline_bytes}
@@ -102,13 +106,13 @@ async def unpack_all(client: Client, stored: Iterable[JSON]) -> list[JSON]:
     return [_restore(each, payloads) for each in given]
 
 
-def _inline(value: Any, limit_bytes: int) -> tuple[JSON, int]:
+def _inline(value: Any, limit_bytes: int, *, keep_order: bool) -> tuple[JSON, int]:
     """Return the form of a value without a payload, and its size; for a value above the limit perhaps only a size."""
     if isinstance(value, str | bytes) and len(value) > limit_bytes:
         return None, len(value)
-    if _is_ordinary(value, DEPTH):
+    if not (keep_order and isinstance(value, dict | list | tuple)) and _is_ordinary(value, DEPTH):
         try:
-            return value, _size(value)
+            return value, len(dumps(value))
         except TypeError:  # an integer beyond 64 bits, or a lone surrogate
             pass
     text = _dump(value)
@@ -117,11 +121,7 @@ def _inline(value: Any, limit_bytes: int) -> tuple[JSON, int]:
         stored = {_JSON: text.decode()}
     except UnicodeDecodeError:  # a lone surrogate
         stored = {_JSON: text}
-    return stored, _size(stored)
-
-
-def _size(value: object) -> int:
-    return len(orjson.dumps(value, default=lambda data: {"$tallystick.bytes": base64.b64encode(data).decode()}))
+    return stored, len(dumps(stored))
 
 
 def _is_ordinary(value: Any, levels: int) -> bool:

@@ -28,7 +28,7 @@ UNUSUAL = [
     {"$tallystick.json": "1"},
     {"$tallystick.json": REFERENCE, "range": [0, 1]},
     {"$tallystick.raw": REFERENCE},
-    {"$tallystick.bytes": "AA=="},
+    ["\ufdd0bytes:a", "\ufdd0text:a", b"\xff"],
     nested(100),
     nested(250),
     2**64,
@@ -69,7 +69,7 @@ def test_values_that_nodes_would_refuse_or_misread_come_back_without_a_call():
         for value in UNUSUAL:  # by their text, since NaN is not equal to itself
             assert repr(await unpack(None, await stored(client, await pack(None, value)))) == repr(value)
         for value in ["\ud83d", {"\ude00": "\ud83d" + chr(0xDE00)}]:
-            assert await unpack(None, await pack(None, value)) == value
+            assert await unpack(None, await stored(client, await pack(None, value))) == value
 
     run(scenario)
 
@@ -93,6 +93,15 @@ def test_subclasses_come_back_as_plain_types():
         value = OrderedDict(role=Role.USER, parts=(1, 2))
         back = await unpack(client, await stored(client, await pack(client, value)))
         assert repr(back) == repr({"role": "user", "parts": [1, 2]})
+
+    run(scenario)
+
+
+def test_the_order_of_keys_is_kept_on_request():
+    async def scenario(client):
+        value = [{"b": 1, "a": {"d": 2, "c": 3}}]
+        packed = [await pack(client, value, keep_order=True), *await pack_all(client, [value], keep_order=True)]
+        assert repr(await unpack_all(client, await stored(client, packed))) == repr([value, value])
 
     run(scenario)
 
