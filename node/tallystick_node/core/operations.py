@@ -1,7 +1,7 @@
 """Apply operations to a state.
 
 - An operation that does not fit raises `Invalid`, and the caller rolls the state back.
-- ADD is not applied: `apply_mutations` replaces it by a SET, or leaves it out.
+- ADD is a SET where the path has no value, and else does nothing.
 - SET, APPEND, MERGE and INCREMENT create missing parents as objects. DELETE and INSERT need an existing target.
 - A path leads only through objects and lists; null is neither.
 - Values are parsed when they are applied, so that a state shares no objects with a command.
@@ -71,6 +71,11 @@ def _set(document: EditableState, operation: Operation) -> None:
         document.put_member(root, tokens[0], load_json(operation.value))
     else:
         _put(document, _locate(document, tokens), load_json(operation.value))
+
+
+def _add(document: EditableState, operation: Operation) -> None:
+    if not is_needless(document, operation):
+        _set(document, operation)
 
 
 def _delete(document: EditableState, operation: Operation) -> None:
@@ -225,4 +230,5 @@ _APPLY: Final[Mapping[OperationKind, Callable[[EditableState, Operation], None]]
     OperationKind.INSERT: _insert,
     OperationKind.INCREMENT: _increment,
     OperationKind.REPLACE: _set,
+    OperationKind.ADD: _add,
 }

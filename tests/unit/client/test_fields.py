@@ -68,11 +68,12 @@ def type_name(owner: type, name: str) -> str:
 
 
 def load_modules() -> None:
+    """All but those that need a framework."""
     for package in (tallystick, tallystick_node):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if not re.search(
                 r"__main__|_pb2|pytest|\.integrations\.|\.savers", module.name
-            ):  # the last need frameworks
+            ):
                 importlib.import_module(module.name)
 
 
