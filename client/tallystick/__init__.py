@@ -77,7 +77,7 @@ if TYPE_CHECKING:
         TeamCheckpointEvent,
     )
     from tallystick._model.json import JSON, JSONLike, PayloadRef, pointer, split_pointer
-    from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseChange, LeaseInfo
+    from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseChange, LeaseInfo, NamedState
     from tallystick._model.log import (
         Appended,
         Checkpoint,
@@ -158,7 +158,7 @@ _NAMES: Final = {
     ),
     "_model.json": ("JSON", "JSONLike", "PayloadRef", "pointer", "split_pointer"),
     "_model.names": ("quote", "unquote"),
-    "_model.listings": ("AgentInfo", "BranchInfo", "ContextInfo", "LeaseChange", "LeaseInfo"),
+    "_model.listings": ("AgentInfo", "BranchInfo", "ContextInfo", "LeaseChange", "LeaseInfo", "NamedState"),
     "_model.log": (
         "Appended",
         "Checkpoint",
@@ -299,6 +299,7 @@ __all__ = [
     "MergedBranch",
     "Mutation",
     "MutationEvent",
+    "NamedState",
     "NoLeader",
     "NodeStatus",
     "NotFound",

@@ -8,14 +8,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self
 
-from tallystick._agent_list import list_agents, list_namespaces
+from tallystick._agent_list import list_agents, list_leases, list_namespaces, list_states
 from tallystick._event_methods import EventMethods
 from tallystick._folder.files import folder_from
 from tallystick._members import Members
-from tallystick._model import convert
 from tallystick._model.events import ForkedEvent
 from tallystick._model.json import JSONLike, check_text
-from tallystick._model.listings import PAUSES, AgentInfo, LeaseInfo
+from tallystick._model.listings import AgentInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
@@ -23,9 +22,10 @@ from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, parse_address
 from tallystick._rpc.endpoints import Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
+from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick.agents.agent import Agent
-from tallystick.agents.log_reader import PAGE
+from tallystick.agents.parts import Parts
 from tallystick.branches import fork_team
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.contexts.client_methods import ContextMethods
@@ -42,7 +42,7 @@ from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import TeamTransaction
-from tallystick.v1 import branch_pb2, lease_pb2
+from tallystick.v1 import branch_pb2
 
 DEFAULT_NAMESPACE: Final = "default"
 DEFAULT_TIMEOUT_S: Final = 10.0
@@ -384,10 +384,38 @@ class Client(ContextMethods, EventMethods):
         )
 
     def agents(
-        self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
+        self,
+        *,
+        prefix: str = "",
+        after: str = "",
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
     ) -> AsyncGenerator[AgentInfo, None]:
-        """Yield the agents with this name prefix, ordered by name. `timeout_s` limits the fetch of each page."""
-        return list_agents(self._calls, self._namespace, prefix, consistency or self._consistency, timeout_s)
+        """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page."""
+        return list_agents(self._calls, self._namespace, prefix, consistency or self._consistency, timeout_s, after)
+
+    def states(
+        self,
+        *,
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[NamedState, None]:
+        """Yield the same agents as `agents`, at most `limit`, with their newest states. Each is read at its own time.
+
+        Example:
+            titles = {each.name: each.state async for each in client.states(prefix="chat/", path="/title")}
+
+        Args:
+            path, paths, last: the parts of each state, as in `Agent.read`. Agents that have none of them are left out.
+        """
+        read = PagedRead(self._calls, consistency or self._consistency, timeout_s)
+        return list_states(read, self._namespace, prefix, after, Parts(path, paths, last), limit)
 
     def namespaces(
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
@@ -399,7 +427,7 @@ class Client(ContextMethods, EventMethods):
         self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
     ) -> AsyncGenerator[LeaseInfo, None]:
         """Yield the leases of agents with this name prefix, ended ones included. `timeout_s` limits each page."""
-        return self._leases(prefix, consistency or self._consistency, timeout_s)
+        return list_leases(PagedRead(self._calls, consistency or self._consistency, timeout_s), self._namespace, prefix)
 
     async def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> NodeStatus:
         """Return the status of the node at an endpoint; None: of any node that answers.
@@ -426,20 +454,3 @@ class Client(ContextMethods, EventMethods):
         await self._calls.endpoints.close()
         if self._calls.holders is not None:
             self._calls.holders.close()
-
-    async def _leases(
-        self, prefix: str, consistency: Consistency, timeout_s: float | None
-    ) -> AsyncGenerator[LeaseInfo, None]:
-        check_text(prefix=prefix)
-        request = lease_pb2.ListLeasesRequest(namespace=self._namespace, prefix=prefix, limit=PAGE)
-        while True:
-            request.options.CopyFrom(self._calls.session.read_options(consistency))
-            page = await self._calls.read(
-                lambda node: node.leases.ListLeases, request, consistency=consistency, timeout_s=timeout_s
-            )
-            for message in page.leases:
-                if prefix.startswith(PAUSES) or not message.agent.agent.startswith(PAUSES):
-                    yield convert.lease_info(message)
-            if not (page.more and page.leases):
-                return
-            request.after.CopyFrom(page.leases[-1].agent)

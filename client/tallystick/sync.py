@@ -40,7 +40,7 @@ from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSON, JSONLike, ObjectLike, PayloadRef
-from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseInfo
+from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import (
     MAIN,
     Appended,
@@ -344,11 +344,50 @@ class SyncClient:
         return SyncTeam(self._portal, self._inner.team(prefix, branch=branch))
 
     def agents(
-        self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
+        self,
+        *,
+        prefix: str = "",
+        after: str = "",
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
     ) -> SyncIterator[AgentInfo]:
-        """Yield the agents with this name prefix, ordered by name. `timeout_s` limits the fetch of each page."""
+        """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page."""
         return SyncIterator(
-            self._portal, self._inner.agents(prefix=prefix, consistency=consistency, timeout_s=timeout_s)
+            self._portal, self._inner.agents(prefix=prefix, after=after, consistency=consistency, timeout_s=timeout_s)
+        )
+
+    def states(
+        self,
+        *,
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = None,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncIterator[NamedState]:
+        """Yield the same agents as `agents`, at most `limit`, with their newest states. Each is read at its own time.
+
+        Example:
+            titles = {each.name: each.state for each in client.states(prefix="chat/", path="/title")}
+
+        Args:
+            path, paths, last: the parts of each state, as in `Agent.read`. Agents that have none of them are left out.
+        """
+        return SyncIterator(
+            self._portal,
+            self._inner.states(
+                prefix=prefix,
+                after=after,
+                limit=limit,
+                path=path,
+                paths=paths,
+                last=last,
+                consistency=consistency,
+                timeout_s=timeout_s,
+            ),
         )
 
     def namespaces(
@@ -1281,6 +1320,9 @@ class SyncAgent:
         time: datetime | None = None,
         at_turn: bool = False,
         tail: int = 0,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Snapshot:
@@ -1288,13 +1330,21 @@ class SyncAgent:
 
         The state is returned as it is stored; `rehydrate` and `upcast` migrate it to the program's schema version.
 
+        Example:
+            newest = (agent.read(path="/messages", last=10)).state
+
         Args:
             at_turn: read at the end of the last completed turn; the tail has the later mutations. See `rehydrate`.
             tail: also return the mutations after the newest checkpoint, at most this many (limit 1000).
+            path: a JSON Pointer; `state` is only this part. A part is not for `upcast`, and `save(merge=True)` does not
+                count it as read.
+            paths: several JSON Pointers instead; `state` is a dict of the parts by path, without the missing ones.
+            last: of each part that is a list, only this many items at its end.
             consistency: consistency of this read; None: the client's default.
 
         Raises:
-            NotFound: the agent, or the point of its log, does not exist.
+            NotFound: the agent, or the point of its log, does not exist; or, with `PATH_NOT_FOUND`, the state at
+                `metadata["seq"]` has nothing at `path`.
             Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
         """
         return self._portal.run(
@@ -1304,9 +1354,41 @@ class SyncAgent:
                 time=time,
                 at_turn=at_turn,
                 tail=tail,
+                path=path,
+                paths=paths,
+                last=last,
                 consistency=consistency,
                 timeout_s=timeout_s,
             )
+        )
+
+    def states(
+        self,
+        at: Iterable[int | str | datetime],
+        *,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncIterator[Snapshot]:
+        """Yield the states at many points, in the order given. In ascending or descending order they cost one replay.
+
+        Example:
+            for snapshot in agent.states(at=["turn-2", "turn-1", 0]):
+                print(snapshot.seq, snapshot.state)
+
+        Args:
+            at: seqs, names of checkpoints, and times.
+            path, paths, last: the parts of each state, as in `read`.
+            timeout_s: limits the fetch of each page.
+
+        Raises:
+            NotFound, Compacted: as `read`, after the states before that point were yielded.
+        """
+        return SyncIterator(
+            self._portal,
+            self._inner.states(at, path=path, paths=paths, last=last, consistency=consistency, timeout_s=timeout_s),
         )
 
     def upcast(self, snapshot: Snapshot) -> Snapshot:
@@ -1450,14 +1532,45 @@ class SyncAgent:
         )
 
     def checkpoints(
-        self, *, consistency: Consistency | None = None, timeout_s: float | None = None
+        self,
+        *,
+        newest_first: bool = False,
+        before: str | None = None,
+        limit: int | None = None,
+        where: ObjectLike | None = None,
+        prefix: str = "",
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
     ) -> SyncIterator[Checkpoint]:
-        """Yield the checkpoints, oldest first. `timeout_s` limits the fetch of each page.
+        """Yield the checkpoints in the order of their creation, oldest first. The nodes apply the filters.
+
+        Example:
+            for checkpoint in agent.checkpoints(newest_first=True, where={"by": "planner"}, limit=10):
+                print(checkpoint.name)
+
+        Args:
+            before: only those created before the checkpoint of this name.
+            limit: at most this many.
+            where: only those whose metadata has all these members with equal values; `True` is not 1, and a missing
+                member is not `None`. A key that begins with `/` is a JSON Pointer.
+            prefix: only those whose names begin with it.
+            timeout_s: limits the fetch of each page.
 
         Raises:
-            NotFound: the agent does not exist.
+            NotFound: the agent, or the checkpoint `before`, does not exist.
         """
-        return SyncIterator(self._portal, self._inner.checkpoints(consistency=consistency, timeout_s=timeout_s))
+        return SyncIterator(
+            self._portal,
+            self._inner.checkpoints(
+                newest_first=newest_first,
+                before=before,
+                limit=limit,
+                where=where,
+                prefix=prefix,
+                consistency=consistency,
+                timeout_s=timeout_s,
+            ),
+        )
 
     def get_checkpoint(
         self, name: str, *, consistency: Consistency | None = None, timeout_s: float | None = None

@@ -19,6 +19,7 @@ from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.api.logs import StateServicer
 from tallystick_node.api.maintenance import MaintenanceServicer
 from tallystick_node.api.payloads import PayloadServicer
+from tallystick_node.api.reads import ReadServicer
 from tallystick_node.api.retention import RetentionServicer
 from tallystick_node.api.schemas import SchemaServicer
 from tallystick_node.api.server import ClientServer
@@ -63,6 +64,7 @@ from tallystick_node.services.merges import MergeService
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.payloads import PayloadService
 from tallystick_node.services.readiness import Readiness
+from tallystick_node.services.reads import ReadService
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.payload_files import PayloadFiles
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
@@ -330,6 +332,7 @@ class NodeParts:
             backups=self._backup_service(),
             maintenance=self.maintenance,
             interceptors=self._interceptors,
+            reads=ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
         )
 
     def _backup_service(self) -> BackupServicer:

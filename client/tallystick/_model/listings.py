@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final
 
 from tallystick._model.brief import brief_fields
-from tallystick._model.json import to_time
+from tallystick._model.json import JSON, to_time
 from tallystick._model.log import Revision
 
 
@@ -93,6 +93,35 @@ class AgentInfo:
     @property
     def time(self) -> datetime:
         """When its last mutation was requested, by cluster time."""
+        return to_time(self.time_unix_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class NamedState:
+    """An agent's newest state in a listing.
+
+    Attributes:
+        name: name of the agent.
+        state: the JSON document as it is stored, or the requested parts of it.
+        seq: seq of the last mutation in it.
+        hash: hash of that mutation.
+        revision: a watch after this revision misses no later change of the agent.
+        state_version: schema version of the state; 0: written without a schema.
+    """
+
+    name: str
+    state: JSON
+    seq: int
+    hash: bytes
+    time_unix_ms: int
+    revision: Revision
+    state_version: int = 0
+
+    __repr__ = brief_fields
+
+    @property
+    def time(self) -> datetime:
+        """When the mutation at `seq` was requested, by cluster time."""
         return to_time(self.time_unix_ms)
 
 

@@ -26,3 +26,13 @@ FRAMES_RETRY_S: Final = 60.0
 """Time for which calls use the gRPC stream after a TCP connection for calls failed."""
 FRAMES_STABLE_S: Final = 10.0
 """Age from which a closed TCP connection for calls is replaced at once, and does not count as failed."""
+READ_PATHS: Final = 1000
+"""Paths in one read of parts of a state."""
+READ_PATH_BYTES: Final = 4096
+"""One of these paths, or a key of a filter of checkpoints."""
+READ_PARTS_BYTES: Final = 16 * 1024 * 1024
+"""The parts of one state together, which can exceed the state if paths overlap."""
+WHERE_CONDITIONS: Final = 100
+"""Conditions in a filter of checkpoints."""
+WHERE_BYTES: Final = 128 * 1024
+"""The values of these conditions together, as JSON text."""

@@ -27,6 +27,7 @@ from tallystick.v1 import (
     lease_pb2_grpc,
     maintenance_pb2_grpc,
     payload_pb2_grpc,
+    reads_pb2_grpc,
     retention_pb2_grpc,
     schema_pb2_grpc,
     state_pb2_grpc,
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from tallystick.v1.lease_pb2_grpc import LeaseServiceAsyncStub
     from tallystick.v1.maintenance_pb2_grpc import MaintenanceServiceAsyncStub
     from tallystick.v1.payload_pb2_grpc import PayloadServiceAsyncStub
+    from tallystick.v1.reads_pb2_grpc import ReadServiceAsyncStub
     from tallystick.v1.retention_pb2_grpc import RetentionServiceAsyncStub
     from tallystick.v1.schema_pb2_grpc import SchemaServiceAsyncStub
     from tallystick.v1.state_pb2_grpc import StateServiceAsyncStub
@@ -107,6 +109,7 @@ class Endpoint:
 
     # The stubs of each service. `connect` sets them.
     state: StateServiceAsyncStub
+    reads: ReadServiceAsyncStub
     cluster: ClusterServiceAsyncStub
     members: MemberServiceAsyncStub
     contexts: ContextServiceAsyncStub
@@ -199,6 +202,7 @@ class Endpoint:
                 self._multiplexed = MultiplexedChannel(channel, self._outside.clock, READS, frames)
                 channel = cast("grpc.aio.Channel", self._multiplexed)  # has all methods that stubs use
             self.state = state_pb2_grpc.StateServiceStub(channel)
+            self.reads = reads_pb2_grpc.ReadServiceStub(channel)
             self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
             self.members = cluster_pb2_grpc.MemberServiceStub(channel)
             self.contexts = context_pb2_grpc.ContextServiceStub(channel)

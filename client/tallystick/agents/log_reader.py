@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Iterable
 from datetime import datetime
 from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.causality import Observed
-from tallystick._model.json import check_text, encode, to_unix_ms
+from tallystick._model.json import ObjectLike, check_text, encode, to_unix_ms
 from tallystick._model.log import MAIN, Checkpoint, Consistency, DecidedMutation, Snapshot, StateDigest
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.paged_read import PagedRead
+from tallystick.agents.checkpoint_search import CheckpointSearch, conditions
+from tallystick.agents.parts import Parts, count
+from tallystick.agents.state_reads import StateReads, log_points
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.pydantic_models import ModelT, TypedSnapshot, as_model
 from tallystick.schemas.version_cache import has_no_state
-from tallystick.v1 import common_pb2, state_pb2
+from tallystick.v1 import common_pb2, reads_pb2, state_pb2
 
 PAGE: Final = 500
 DEFAULT_TAIL: Final = 100
@@ -66,6 +70,9 @@ class LogReader:
         time: datetime | None = None,
         at_turn: bool = False,
         tail: int = 0,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Snapshot:
@@ -73,17 +80,29 @@ class LogReader:
 
         The state is returned as it is stored; `rehydrate` and `upcast` migrate it to the program's schema version.
 
+        Example:
+            newest = (await agent.read(path="/messages", last=10)).state
+
         Args:
             at_turn: read at the end of the last completed turn; the tail has the later mutations. See `rehydrate`.
             tail: also return the mutations after the newest checkpoint, at most this many (limit 1000).
+            path: a JSON Pointer; `state` is only this part. A part is not for `upcast`, and `save(merge=True)` does not
+                count it as read.
+            paths: several JSON Pointers instead; `state` is a dict of the parts by path, without the missing ones.
+            last: of each part that is a list, only this many items at its end.
             consistency: consistency of this read; None: the client's default.
 
         Raises:
-            NotFound: the agent, or the point of its log, does not exist.
+            NotFound: the agent, or the point of its log, does not exist; or, with `PATH_NOT_FOUND`, the state at
+                `metadata["seq"]` has nothing at `path`.
             Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
         """
         request = self._at(checkpoint, seq, time, at_turn=at_turn)
         request.tail_limit = tail
+        if path or paths is not None or last is not None:
+            return await StateReads(self._paged(consistency, timeout_s), self._ref, Parts(path, paths, last)).one(
+                request
+            )
         answer = await self._read(request, consistency, timeout_s)
         snapshot = convert.snapshot(answer)
         is_at_end = request.WhichOneof("at") is None
@@ -95,6 +114,32 @@ class LogReader:
             self._track_read(snapshot.tail[-1].seq, snapshot.tail[-1].hash)
         self._calls.versions.mark_raw_read((self.name, self.branch))
         return snapshot
+
+    def states(
+        self,
+        at: Iterable[int | str | datetime],
+        *,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Snapshot, None]:
+        """Yield the states at many points, in the order given. In ascending or descending order they cost one replay.
+
+        Example:
+            async for snapshot in agent.states(at=["turn-2", "turn-1", 0]):
+                print(snapshot.seq, snapshot.state)
+
+        Args:
+            at: seqs, names of checkpoints, and times.
+            path, paths, last: the parts of each state, as in `read`.
+            timeout_s: limits the fetch of each page.
+
+        Raises:
+            NotFound, Compacted: as `read`, after the states before that point were yielded.
+        """
+        return StateReads(self._paged(consistency, timeout_s), self._ref, Parts(path, paths, last)).many(log_points(at))
 
     def upcast(self, snapshot: Snapshot) -> Snapshot:
         """Return the snapshot with its state migrated to the program's schema version. A newer state is left as it is.
@@ -241,14 +286,47 @@ class LogReader:
         return self._log(after_seq, raw, consistency or self._consistency, timeout_s)
 
     def checkpoints(
-        self, *, consistency: Consistency | None = None, timeout_s: float | None = None
+        self,
+        *,
+        newest_first: bool = False,
+        before: str | None = None,
+        limit: int | None = None,
+        where: ObjectLike | None = None,
+        prefix: str = "",
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
     ) -> AsyncGenerator[Checkpoint, None]:
-        """Yield the checkpoints, oldest first. `timeout_s` limits the fetch of each page.
+        """Yield the checkpoints in the order of their creation, oldest first. The nodes apply the filters.
+
+        Example:
+            async for checkpoint in agent.checkpoints(newest_first=True, where={"by": "planner"}, limit=10):
+                print(checkpoint.name)
+
+        Args:
+            before: only those created before the checkpoint of this name.
+            limit: at most this many.
+            where: only those whose metadata has all these members with equal values; `True` is not 1, and a missing
+                member is not `None`. A key that begins with `/` is a JSON Pointer.
+            prefix: only those whose names begin with it.
+            timeout_s: limits the fetch of each page.
 
         Raises:
-            NotFound: the agent does not exist.
+            NotFound: the agent, or the checkpoint `before`, does not exist.
         """
-        return self._checkpoints(consistency or self._consistency, timeout_s)
+        if not (newest_first or where or prefix) and before is None and limit is None:
+            return self._checkpoints(consistency or self._consistency, timeout_s)
+        if before == "":
+            raise Invalid("before must be the name of a checkpoint, or None", metadata={"field": "before"})
+        check_text(before=before, prefix=prefix)
+        request = reads_pb2.FindCheckpointsRequest(
+            agent=self._ref,
+            newest_first=newest_first,
+            before=before or "",
+            prefix=prefix,
+            where=conditions(where or {}),
+        )
+        most = None if limit is None else count("limit", limit)
+        return CheckpointSearch(self._paged(consistency, timeout_s), request, most).results()
 
     async def get_checkpoint(
         self, name: str, *, consistency: Consistency | None = None, timeout_s: float | None = None
@@ -302,6 +380,9 @@ class LogReader:
         consistency = consistency or self._consistency
         request.options.CopyFrom(self._calls.session.read_options(consistency))
         return self._calls.read(lambda node: node.state.Read, request, consistency=consistency, timeout_s=timeout_s)
+
+    def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
+        return PagedRead(self._calls, consistency or self._consistency, timeout_s)
 
     def _track_read(self, seq: int, hash_: bytes, *, is_head: bool = False) -> None:
         self._calls.observing.record_read(self.name, self.branch, seq, hash_, is_head=is_head)

@@ -30,6 +30,8 @@ from tallystick.v1 import (
     maintenance_pb2_grpc,
     payload_pb2,
     payload_pb2_grpc,
+    reads_pb2,
+    reads_pb2_grpc,
     retention_pb2,
     retention_pb2_grpc,
     schema_pb2,
@@ -55,6 +57,7 @@ from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.api.logs import StateServicer
 from tallystick_node.api.maintenance import MaintenanceServicer
 from tallystick_node.api.payloads import PayloadServicer
+from tallystick_node.api.reads import ReadServicer
 from tallystick_node.api.retention import RetentionServicer
 from tallystick_node.api.schemas import SchemaServicer
 from tallystick_node.api.steps import StepServicer
@@ -69,6 +72,7 @@ MAX_RESPONSE_BYTES: Final = 24 * 1024 * 1024
 
 _BACKUPS: Final = backup_pb2.DESCRIPTOR.services_by_name["BackupService"].full_name
 _STATE: Final = state_pb2.DESCRIPTOR.services_by_name["StateService"].full_name
+_READS: Final = reads_pb2.DESCRIPTOR.services_by_name["ReadService"].full_name
 _CONTEXTS: Final = context_pb2.DESCRIPTOR.services_by_name["ContextService"].full_name
 _LEASES: Final = lease_pb2.DESCRIPTOR.services_by_name["LeaseService"].full_name
 _STEPS: Final = step_pb2.DESCRIPTOR.services_by_name["StepService"].full_name
@@ -129,6 +133,7 @@ class ClientServer:
         backups: BackupServicer | None = None,
         maintenance: MaintenanceServicer | None = None,
         interceptors: Sequence[grpc.aio.ServerInterceptor[Any, Any]] = (),
+        reads: ReadServicer | None = None,
     ) -> None:
         limit = self.limit = CallLimit(max_concurrent_calls)
         self._server = host.make_server(
@@ -139,6 +144,14 @@ class ClientServer:
         state_pb2_grpc.add_StateServiceServicer_to_server(state, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
         services = [_STATE, _CLUSTER, health.SERVICE_NAME, reflection.SERVICE_NAME]
+        together = {
+            f"/{_STATE}/Append": Together(state.append_key, state.append_together),
+            f"/{_STATE}/Read": Together(state.read_key, state.read_together),
+        }
+        if reads is not None:
+            reads_pb2_grpc.add_ReadServiceServicer_to_server(reads, server)
+            services.append(_READS)
+            together[f"/{_READS}/ReadStates"] = Together(reads.read_key, reads.read_together)
         if members is not None:
             cluster_pb2_grpc.add_MemberServiceServicer_to_server(members, server)
             services.append(_MEMBER)
@@ -179,10 +192,6 @@ class ClientServer:
         """Names for health checks."""
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        together = {
-            f"/{_STATE}/Append": Together(state.append_key, state.append_together),
-            f"/{_STATE}/Read": Together(state.read_key, state.read_together),
-        }
         self._port = CallPort(host.random_bytes)
         self._calls = CallServicer(Methods(unary.methods, together, limit), self._port)
         calls_pb2_grpc.add_CallServiceServicer_to_server(self._calls, self._server)

@@ -34,6 +34,25 @@ PAST_STATES_BYTES: Final = 64 * 1024 * 1024
 PAST_STATES_RUNNING: Final = 32
 """Earlier states being rebuilt at the same time; more are refused with `OVERLOADED`."""
 
+REPLAY_BYTES: Final = 4 * 1024 * 1024
+"""Mutations that a read of several states can undo to reach an earlier one, each counted as 256 bytes more."""
+
+REPLAYS_BYTES: Final = 64 * 1024 * 1024
+"""States in memory from which such reads continue, estimated at six bytes for each byte of JSON and of these mutations.
+The newest one stays, whatever its size."""
+
+REPLAYS_OF_A_LOG: Final = 4
+"""Those among them that belong to one log."""
+
+REPLAYS_RUNNING: Final = 32
+"""Such reads that replay a log at the same time; more are refused with `OVERLOADED`."""
+
+PAGE_WORK_BYTES: Final = 4 * 1024 * 1024
+"""Mutations replayed for one page of states, with 2 KiB for each state; the page ends then."""
+
+CHECKPOINTS_EXAMINED: Final = 1000
+"""Checkpoints that one call of a filtered list examines. The client continues with further calls."""
+
 SHORT_LOG_BYTES: Final = 8 * 1024
 """Largest state and log whose newest state is read together with those in memory: it is rebuilt in some 100 us."""
 

@@ -26,7 +26,7 @@ from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry, fi
 from tallystick_node.storage.state.anchors import is_readable
 from tallystick_node.storage.state.rebuild import RebuiltState, check_end, rebuild
 
-_MUTATION_COST: Final = 256
+MUTATION_COST: Final = 256
 """Cost of replaying a mutation, in addition to its size in bytes."""
 
 Rebuild: TypeAlias = Callable[[int, int, bytes], RebuiltState | None]
@@ -58,7 +58,7 @@ def is_short(log: LogRecord) -> bool:
 
 
 def _replay_cost(log: LogRecord) -> int:
-    return log.log_bytes + _MUTATION_COST * log.seq
+    return log.log_bytes + MUTATION_COST * log.seq
 
 
 class _Stopped(Exception):

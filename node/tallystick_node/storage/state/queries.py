@@ -8,13 +8,12 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.errors import NotFound, Reason, Unavailable
 from tallystick_node.core import checks, limits
@@ -25,7 +24,7 @@ from tallystick_node.core.types import MAIN, LogRecord, Target
 from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME, Page, take_page
-from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 from tallystick_node.storage.state.ancestry import (
     AncestrySegment,
     ancestry,
@@ -38,6 +37,7 @@ from tallystick_node.storage.state.ancestry import (
 )
 from tallystick_node.storage.state.anchors import is_readable, oldest_anchor, oldest_seq, point_at
 from tallystick_node.storage.state.causality import CausalityQueries
+from tallystick_node.storage.state.checkpoint_search import Found, Range, Search, search_checkpoints
 from tallystick_node.storage.state.contexts import ContextQueries
 from tallystick_node.storage.state.event_gaps import Gap, may_have_events
 from tallystick_node.storage.state.events import EVENT_SELECT, event_bytes, event_of, transaction_end
@@ -47,70 +47,19 @@ from tallystick_node.storage.state.logs import LogQueries
 from tallystick_node.storage.state.merges import MergeQueries
 from tallystick_node.storage.state.past_states import PastStates, is_short, rebuild_cost
 from tallystick_node.storage.state.payloads import PayloadQueries
+from tallystick_node.storage.state.points import At, AtCheckpoint, AtLastTurn, AtSeq, AtTime, Head, StateRead
 from tallystick_node.storage.state.rebuild import check_end, rebuild
+from tallystick_node.storage.state.replays import Replays
 from tallystick_node.storage.state.retention import RetentionQueries
 from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.schemas import SchemaQueries
 from tallystick_node.storage.state.steps import StepQueries
 from tallystick_node.storage.state.tables import SqlTables
 
+__all__ = ["At", "AtCheckpoint", "AtLastTurn", "AtSeq", "AtTime", "Branch", "Head", "StateQueries", "StateRead"]
+
 _ATTEMPTS: Final = 2
 """A state that was removed before it could be rebuilt is looked up again."""
-
-
-@dataclass(frozen=True, slots=True)
-class Head:
-    """The end of the log."""
-
-
-@dataclass(frozen=True, slots=True)
-class AtSeq:
-    """The point after the mutation with this sequence number; 0 is before the first."""
-
-    seq: int
-
-
-@dataclass(frozen=True, slots=True)
-class AtCheckpoint:
-    """The point of the checkpoint with this name."""
-
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class AtTime:
-    """The point after the last mutation at or before this time."""
-
-    time_unix_ms: int
-
-
-@dataclass(frozen=True, slots=True)
-class AtLastTurn:
-    """The end of the last completed turn, or the oldest retained point if that is later."""
-
-
-At: TypeAlias = Head | AtSeq | AtCheckpoint | AtTime | AtLastTurn
-
-
-@dataclass(frozen=True, slots=True)
-class StateRead:
-    """A state as canonical JSON, with the mutation at `seq` and the newest checkpoint up to it.
-
-    `hash` and `time_unix_ms` are those of the mutation, empty and 0 at seq 0. `oldest_seq` is the point from which on
-    the log is complete; 0 if nothing was removed.
-    """
-
-    seq: int
-    state: bytes
-    hash: bytes
-    time_unix_ms: int
-    checkpoint: CheckpointEvent | None
-    oldest_seq: int = 0
-
-    @property
-    def digest(self) -> bytes:
-        """SHA-256 of the state, as in checkpoints."""
-        return hashlib.sha256(self.state).digest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +94,7 @@ class StateQueries:
         retention: queries of retention.
         log_lists: queries of many logs.
         registry: queries of schemas.
+        replays: reads of many states of a log.
     """
 
     def __init__(self, sql: SqliteConnection, tables: SqlTables, past_states: PastStates) -> None:
@@ -161,6 +111,7 @@ class StateQueries:
         self.retention = RetentionQueries(sql, tables)
         self.log_lists = LogQueries(sql)
         self.registry = SchemaQueries(sql, tables, tables.schemas)
+        self.replays = Replays(sql, tables, past_states)
 
     @property
     def agent_count(self) -> int:
@@ -238,6 +189,18 @@ class StateQueries:
             read = self._in_memory(log) or self._of_short_log(log)
             if read is not None:
                 return read
+        read = self.point(log, at)
+        cached = self._tables.cached_document(log) if read.seq == log.seq else None
+        if cached is not None:
+            return replace(read, state=canonical_json(cached.root))
+        line = ancestry(self._sql, log)
+        return _ToRebuild(read, line, rebuild_cost(self._sql, log, line))
+
+    def point(self, log: LogRecord, at: At) -> StateRead:
+        """Return a point of a log without its `state`. Raises as `read_state`."""
+        known = self._tables.heads.get(log) if isinstance(at, Head) else None
+        if known is not None:
+            return StateRead(log.seq, b"", log.hash, log.time_unix_ms, *known)
         line = ancestry(self._sql, log)
         seq = self._resolve(line, at)
         oldest = oldest_seq(self._sql, line)
@@ -245,13 +208,9 @@ class StateQueries:
             raise checks.compacted(oldest)
         point = point_at(self._sql, line, seq)
         checkpoint = newest_checkpoint(self._sql, line, seq) if log.checkpoint else None
-        read = StateRead(seq, b"", point.hash, point.time_unix_ms, checkpoint, oldest)
         if seq == log.seq:
             self._tables.heads.put(log, HeadOf(checkpoint, oldest))
-        cached = self._tables.cached_document(log) if seq == log.seq else None
-        if cached is not None:
-            return replace(read, state=canonical_json(cached.root))
-        return _ToRebuild(read, line, rebuild_cost(self._sql, log, line))
+        return StateRead(seq, b"", point.hash, point.time_unix_ms, checkpoint, oldest)
 
     def _rebuilt(self, wanted: _ToRebuild) -> StateRead:
         log, read = wanted.line[0].log, wanted.read
@@ -320,14 +279,35 @@ class StateQueries:
         self._check_order([checkpoint.position for checkpoint in page.items], after_position)
         return page
 
+    def search_checkpoints(self, target: Target, before: str, search: Search) -> Found:
+        """Return a page of a search of a log's checkpoints; with a name, of those created before that one.
+
+        Raises:
+            NotFound: the log or the named checkpoint does not exist.
+        """
+        line = ancestry(self._sql, checks.find_log(self._tables, target))
+        if before:
+            end = min(search.within.before, self._checkpoint(line, before).position)
+            search = search._replace(within=Range(search.within.after, end))
+        return search_checkpoints(self._sql, line, search)
+
+    def agent_names(self, namespace: str, prefix: str, after: str, limit: int) -> Page[str]:
+        """Return the names that `agents` returns. They are verified when their logs are looked up."""
+        rows = self._agent_rows("SELECT agent FROM logs", namespace, prefix, after, limit + 1)
+        return Page([name for (name,) in rows[:limit]], len(rows) > limit)
+
     def agents(self, namespace: str, prefix: str, after: str, limit: int) -> Page[LogRecord]:
         """Return the `main` logs of the agents whose names start with `prefix` and sort after `after`, by name."""
-        rows = self._sql.rows(
-            f"{LOG_SELECT} WHERE namespace = ? AND agent >= ? AND agent < ? AND agent > ? AND branch = ?"
-            " ORDER BY agent LIMIT ?",
-            (namespace, prefix, prefix + AFTER_ANY_NAME, after, MAIN, limit + 1),
-        )
+        rows = self._agent_rows(LOG_SELECT, namespace, prefix, after, limit + 1)
         return Page([log_of(self._sql, row).record for row in rows[:limit]], len(rows) > limit)
+
+    def _agent_rows(self, select: str, namespace: str, prefix: str, after: str, limit: int) -> list[Row]:
+        # One lower bound, since SQLite would search by one of two and scan up to the other.
+        return self._sql.rows(
+            f"{select} WHERE namespace = ? AND agent >= ? AND agent < ? AND agent != ? AND branch = ?"
+            " ORDER BY agent LIMIT ?",
+            (namespace, max(prefix, after), prefix + AFTER_ANY_NAME, after, MAIN, limit),
+        )
 
     def branches(self, target: Target, after: str, limit: int) -> Page[Branch]:
         """Return the branches of an agent, including `main`, whose names sort after `after`, by name.

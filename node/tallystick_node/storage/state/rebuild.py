@@ -13,6 +13,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, TypeAlias
 
 from tallystick.errors import Refused
@@ -39,7 +40,7 @@ class RebuiltState:
     replayed: int
 
 
-_MUTATIONS: Final = (
+MUTATIONS: Final = (
     "SELECT seq, time_unix_ms, actor, hash, body FROM events"
     " WHERE kind = 1 AND log = ? AND seq > ? AND seq <= ? ORDER BY seq"
 )
@@ -81,7 +82,7 @@ def rebuild_short(sql: SqliteConnection, log: LogRecord) -> RebuiltState | None:
 
     This saves the search for a snapshot or a retained state. Raises as `rebuild`.
     """
-    rows = sql.rows(_MUTATIONS, (log.number, 0, log.seq))
+    rows = sql.rows(MUTATIONS, (log.number, 0, log.seq))
     if not rows or rows[0][0] != 1:
         return None
     document = EditableState.empty()
@@ -95,6 +96,23 @@ def check_end(sql: SqliteConnection, log_number: int, rebuilt: RebuiltState, has
         raise DatabaseDamagedError(sql.path, f"log {log_number}: a state does not match its last mutation")
 
 
+def apply_row(path: Path, log_number: int, seq: int, row: Row, document: EditableState, chained: bytes) -> bytes:
+    """Apply a row of `MUTATIONS` without committing the state, and return its hash.
+
+    Raises:
+        DatabaseDamagedError: it is not the mutation at `seq` that follows the hash `chained`, or does not fit.
+    """
+    found, time_unix_ms, actor, stored_hash, raw = row
+    if found != seq or not _continues(chained, seq, time_unix_ms, actor, stored_hash, raw):
+        raise DatabaseDamagedError(path, f"log {log_number}: the hash chain breaks at seq {seq}")
+    try:
+        for operation in decode_mutation(raw).operations:
+            apply_operation(document, operation)
+    except (Refused, WireError) as error:
+        raise DatabaseDamagedError(path, f"log {log_number}: seq {seq} cannot be applied: {error}") from error
+    return bytes(stored_hash)
+
+
 def _replay_stretch(
     sql: SqliteConnection,
     log_number: int,
@@ -104,7 +122,7 @@ def _replay_stretch(
     between: Callable[[], None],
 ) -> tuple[bytes, int]:
     """Apply a log's mutations after the first seq up to the second. Return the last hash and its seq."""
-    with closing(sql.each(_MUTATIONS, (log_number, *seqs))) as rows:
+    with closing(sql.each(MUTATIONS, (log_number, *seqs))) as rows:
         return _replay_rows(sql, log_number, seqs, rows, document, chained, between)
 
 
@@ -118,13 +136,11 @@ def _replay_rows(
     between: Callable[[], None] = lambda: None,
 ) -> tuple[bytes, int]:
     at, last = seqs
-    for found, time_unix_ms, actor, stored_hash, raw in rows:
+    for row in rows:
         between()
         at += 1
-        if found != at or not _continues(chained, at, time_unix_ms, actor, stored_hash, raw):
-            raise DatabaseDamagedError(sql.path, f"log {log_number}: the hash chain breaks at seq {at}")
-        _replay(sql, log_number, at, document, raw)
-        chained = stored_hash
+        chained = apply_row(sql.path, log_number, at, row, document, chained)
+        document.commit()
     if at != last:
         raise DatabaseDamagedError(sql.path, f"log {log_number} ends at seq {at}, not at {last}")
     return chained, at
@@ -160,12 +176,3 @@ def _continues(previous: bytes, seq: int, time_unix_ms: int, actor: str, stored_
         return hash_mutation(previous, seq, time_unix_ms, actor.encode(), raw) == stored_hash
     except (AttributeError, TypeError, struct.error):
         return False  # damage changed a type or a sign
-
-
-def _replay(sql: SqliteConnection, log_number: int, seq: int, document: EditableState, raw: bytes) -> None:
-    try:
-        for operation in decode_mutation(raw).operations:
-            apply_operation(document, operation)
-    except (Refused, WireError) as error:
-        raise DatabaseDamagedError(sql.path, f"log {log_number}: seq {seq} cannot be applied: {error}") from error
-    document.commit()

@@ -1,0 +1,45 @@
+"""The calls of one read, which may have several pages, and may reach nodes that lack `ReadService`."""
+
+from __future__ import annotations
+
+from typing import Protocol, TypeVar
+
+from tallystick._model.log import Consistency
+from tallystick._rpc.calls import AnswerT, Calls, Method
+from tallystick.errors import Invalid
+from tallystick.v1 import common_pb2
+
+
+class _Request(Protocol):
+    @property
+    def options(self) -> common_pb2.ReadOptions: ...
+
+
+RequestT = TypeVar("RequestT", bound=_Request)
+
+
+class PagedRead:
+    """Sends requests with one consistency. `timeout_s` limits each of them."""
+
+    def __init__(self, calls: Calls, consistency: Consistency, timeout_s: float | None) -> None:
+        self.calls = calls
+        self.consistency = consistency
+        self._timeout_s = timeout_s
+        self._met_older_node = False
+
+    async def send(self, method: Method[RequestT, AnswerT], request: RequestT) -> AnswerT:
+        """Send a request with the client's present session. Raises as `Calls.read`."""
+        request.options.CopyFrom(self.calls.session.read_options(self.consistency))
+        return await self.calls.read(method, request, consistency=self.consistency, timeout_s=self._timeout_s)
+
+    async def send_if_supported(self, method: Method[RequestT, AnswerT], request: RequestT) -> AnswerT | None:
+        """Do the same, but return None once a node has not known the method. The next read asks again."""
+        if self._met_older_node:
+            return None
+        try:
+            return await self.send(method, request)
+        except Invalid as error:
+            if error.metadata.get("grpc_status") != "UNIMPLEMENTED":
+                raise
+        self._met_older_node = True
+        return None

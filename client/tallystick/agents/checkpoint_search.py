@@ -1,0 +1,92 @@
+"""List the checkpoints of a log that match a filter. From older nodes, all are listed and filtered here."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from tallystick._model import convert
+from tallystick._model.json import ObjectLike, check_text, encode, pointer
+from tallystick._model.log import MAIN, Checkpoint
+from tallystick._rpc.paged_read import PagedRead
+from tallystick._rpc.selection import CheckpointFilter
+from tallystick.errors import Invalid
+from tallystick.v1 import reads_pb2, state_pb2
+
+_PAGE: Final = 500
+
+
+def conditions(where: ObjectLike) -> list[reads_pb2.MetadataCondition]:
+    """Return the messages of a filter, whose keys are names of members or JSON Pointers.
+
+    Raises:
+        Invalid: a key is not text, or a value is not JSON.
+    """
+    found = []
+    for key, value in where.items():
+        if not isinstance(key, str):
+            raise Invalid(f"where: the key {key!r:.50} is not a string", metadata={"field": "where"})
+        check_text(where=key)
+        found.append(reads_pb2.MetadataCondition(path=key if key[:1] == "/" else pointer(key), value=encode(value)))
+    return found
+
+
+class CheckpointSearch:
+    """One search, for at most `limit` checkpoints if that is given.
+
+    Raises:
+        Invalid: the filter is not valid.
+    """
+
+    def __init__(self, read: PagedRead, request: reads_pb2.FindCheckpointsRequest, limit: int | None) -> None:
+        self._read = read
+        self._request = request
+        self._left = limit
+        self._filter = CheckpointFilter(request.prefix, request.where)
+
+    async def results(self) -> AsyncGenerator[Checkpoint, None]:
+        """Yield the checkpoints."""
+        request, ref = self._request, self._request.agent
+        while self._left != 0:
+            request.limit = min(self._left or _PAGE, _PAGE)
+            page = await self._read.send_if_supported(lambda node: node.reads.FindCheckpoints, request)
+            if page is None:
+                page = await self._page_of_older_node()
+            found = page.checkpoints[: self._left]
+            for message in found:
+                self._read.calls.observing.record_read(ref.agent, ref.branch or MAIN, message.seq, message.hash)
+                yield convert.checkpoint(message)
+            if not page.HasField("rest"):
+                return
+            if self._left is not None:
+                self._left -= len(found)
+            request.ClearField("before")  # that checkpoint may be deleted meanwhile; the range has its position
+            request.range.CopyFrom(page.rest)
+
+    async def _page_of_older_node(self) -> reads_pb2.FindCheckpointsResponse:
+        request = self._request
+        if request.before:
+            named = state_pb2.GetCheckpointRequest(agent=request.agent, name=request.before)
+            answer = await self._read.send(lambda node: node.state.GetCheckpoint, named)
+            request.range.before = answer.checkpoint.revision.position
+        page = await self._oldest_in(request.range)
+        if not request.newest_first:
+            return page
+        newest = deque(page.checkpoints, maxlen=self._left)
+        while page.HasField("rest"):
+            page = await self._oldest_in(page.rest)
+            newest.extend(page.checkpoints)
+        return reads_pb2.FindCheckpointsResponse(checkpoints=reversed(newest))
+
+    async def _oldest_in(self, range_: reads_pb2.CheckpointRange) -> reads_pb2.FindCheckpointsResponse:
+        """Return the matches among the oldest checkpoints of a range."""
+        request = state_pb2.ListCheckpointsRequest(agent=self._request.agent, after_revision=range_.after, limit=_PAGE)
+        listed = await self._read.send(lambda node: node.state.ListCheckpoints, request)
+        inside = [each for each in listed.checkpoints if not range_.before or each.revision.position < range_.before]
+        page = reads_pb2.FindCheckpointsResponse(
+            checkpoints=[each for each in inside if self._filter.matches(each.name, each.metadata)]
+        )
+        if listed.more and inside and len(inside) == len(listed.checkpoints):
+            page.rest.after, page.rest.before = inside[-1].revision.position, range_.before
+        return page
