@@ -8,7 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self
 
-from tallystick._agent_list import list_agents, list_leases, list_namespaces, list_states
+from tallystick._agent_list import list_agents, list_leases, list_namespaces
+from tallystick._connect_options import addresses_of, traced_calls, trackers
 from tallystick._event_methods import EventMethods
 from tallystick._folder.files import folder_from
 from tallystick._members import Members
@@ -19,19 +20,19 @@ from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, parse_address
+from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint
 from tallystick._rpc.endpoints import Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick.agents.agent import Agent
 from tallystick.agents.parts import Parts
+from tallystick.agents.state_list import list_states
 from tallystick.branches import fork_team
-from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.contexts.client_methods import ContextMethods
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.errors import NotFound, Reason
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
@@ -93,7 +94,7 @@ def connect(
         namespace = namespace or os.environ.get("TALLYSTICK_NAMESPACE")
     folder = folder_from(endpoints)
     return Client(
-        _addresses(endpoints) if folder is None else [str(folder)],
+        addresses_of(endpoints) if folder is None else [str(folder)],
         namespace=DEFAULT_NAMESPACE if namespace is None else namespace,
         tls=tls,
         consistency=consistency,
@@ -106,25 +107,6 @@ def connect(
         folder=folder,
         tracing=tracing,
     )
-
-
-def _traced_calls() -> type[Calls]:
-    try:
-        from tallystick._rpc.tracing import TracedCalls
-    except ImportError as error:
-        raise Invalid("tracing needs OpenTelemetry: run `pip install '.[otel]'` in a clone of Tallystick") from error
-    return TracedCalls
-
-
-def _trackers(observe: bool | Literal["task"]) -> ReadTracker | TaskReadTrackers:
-    if isinstance(observe, str) and observe != "task":
-        raise Invalid(f'observe is True, False or "task", not {observe!r}', metadata={"field": "observe"})
-    return TaskReadTrackers() if observe == "task" else ReadTracker(is_on=observe)
-
-
-def _addresses(endpoints: str | Path | Sequence[str]) -> list[str]:
-    texts = str(endpoints).split(",") if isinstance(endpoints, str | Path) else endpoints
-    return [parse_address(text) for text in texts if text.strip()]
 
 
 class Client(ContextMethods, EventMethods):
@@ -160,8 +142,8 @@ class Client(ContextMethods, EventMethods):
 
         pool = Endpoints(addresses, make_endpoint, machine.rng, pinned=pinned or folder is not None)
         versions = SchemaVersionCache(KnownSchemas(schemas))
-        calls = _traced_calls() if tracing else Calls
-        self._calls = calls(pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=_trackers(observe))
+        calls = traced_calls() if tracing else Calls
+        self._calls = calls(pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=trackers(observe))
         self._calls.renewals = Renewals(self._calls)
         if folder is not None:
             from tallystick._folder.holders import HolderLocks

@@ -28,6 +28,8 @@ class Parts:
         self._is_single = paths is None
         self._paths = [path] if paths is None else list(dict.fromkeys(paths))
         for each in self._paths:
+            if not isinstance(each, str):
+                raise Invalid(f"a path is a string such as '/a/0', not {each!r:.50}", metadata={"field": "path"})
             check_text(path=each)
         self.message = reads_pb2.Selection(paths=self._paths, last=None if last is None else count("last", last))
         self._selection = Selection(self.message)

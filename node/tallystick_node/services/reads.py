@@ -21,7 +21,8 @@ from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, 
 from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.state.checkpoint_search import Found, Search
 from tallystick_node.storage.state.events import event_bytes
-from tallystick_node.storage.state.queries import At, Head, StateQueries, StateRead
+from tallystick_node.storage.state.points import At, Head, StateRead
+from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.replays import StateReader, Wanted
 
 _ATTEMPTS: Final = 2
@@ -58,6 +59,7 @@ class _Page:
         self.states: list[Selected] = []
         self._reader = reader
         self._size_bytes = 0
+        self._newest_bytes = 0
         self._cost_bytes = 0
         self._paused_at_bytes = 0
 
@@ -69,6 +71,7 @@ class _Page:
             return False
         self.states.append(selected)
         self._size_bytes += size_bytes
+        self._newest_bytes = size_bytes
         return True
 
     async def may_continue(self, paths: int) -> bool:
@@ -76,6 +79,8 @@ class _Page:
         self._cost_bytes += _LOOKUP_COST + paths * _PATH_COST
         cost_bytes = self._cost_bytes + self._reader.cost_bytes + self._size_bytes // _COPIED_PER_COST
         if cost_bytes >= storage_limits.PAGE_WORK_BYTES:
+            return False
+        if self._size_bytes + self._newest_bytes > limits.PAGE_BYTES:  # the next one would likely be read in vain
             return False
         if cost_bytes - self._paused_at_bytes >= storage_limits.REBUILT_AT_ONCE_BYTES:
             self._paused_at_bytes = cost_bytes

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -101,6 +102,8 @@ class StateQueries:
         self._sql = sql
         self._tables = tables
         self._past_states = past_states
+        self._head_times: OrderedDict[bytes, int] = OrderedDict()
+        """Times of the newest mutations of logs by their hashes, which cover them."""
         self.contexts = ContextQueries(sql, tables.contexts)
         self.leases = LeaseQueries(sql, tables.leases)
         self.steps = StepQueries(sql, tables, tables.steps)
@@ -206,11 +209,24 @@ class StateQueries:
         oldest = oldest_seq(self._sql, line)
         if not is_readable(self._sql, line, seq):
             raise checks.compacted(oldest)
-        point = point_at(self._sql, line, seq)
         checkpoint = newest_checkpoint(self._sql, line, seq) if log.checkpoint else None
         if seq == log.seq:
             self._tables.heads.put(log, HeadOf(checkpoint, oldest))
+            return StateRead(seq, b"", log.hash, self._head_time(line), checkpoint, oldest)
+        point = point_at(self._sql, line, seq)
         return StateRead(seq, b"", point.hash, point.time_unix_ms, checkpoint, oldest)
+
+    def _head_time(self, line: Sequence[AncestrySegment]) -> int:
+        """Return the time of a log's newest mutation, which may be large, and so is loaded only once."""
+        log = line[0].log
+        if log.hash not in self._head_times:
+            point = point_at(self._sql, line, log.seq)
+            if point.hash != log.hash:
+                raise DatabaseDamagedError(self._sql.path, f"log {log.number} does not match its last mutation")
+            self._head_times[log.hash] = point.time_unix_ms
+            if len(self._head_times) > storage_limits.LOGS_IN_MEMORY:
+                self._head_times.popitem(last=False)
+        return self._head_times[log.hash]
 
     def _rebuilt(self, wanted: _ToRebuild) -> StateRead:
         log, read = wanted.line[0].log, wanted.read
