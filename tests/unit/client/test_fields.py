@@ -71,9 +71,7 @@ def load_modules() -> None:
     """All but those that need a framework."""
     for package in (tallystick, tallystick_node):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if not re.search(
-                r"__main__|_pb2|pytest|\.integrations\.|\.savers", module.name
-            ):
+            if not re.search(r"__main__|_pb2|pytest|\.integrations\.|\.savers", module.name):
                 importlib.import_module(module.name)
 
 
