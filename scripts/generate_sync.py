@@ -72,6 +72,7 @@ BASES: Final = (
     ("agents/log_reader", "LogReader"),
     ("agents/log_writer", "LogWriter"),
     ("agents/state_writer", "StateWriter"),
+    ("agents/history_remover", "HistoryRemover"),
     ("contexts/views/root", "View"),
     ("contexts/client_methods", "ContextMethods"),
     ("_event_methods", "EventMethods"),

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from tallystick._model.cursor import Cursor
     from tallystick._model.events import (
         BranchDeletedEvent,
+        CheckpointDeletedEvent,
         CheckpointEvent,
         CompactedEvent,
         ContextChange,
@@ -114,6 +115,7 @@ if TYPE_CHECKING:
     from tallystick.payloads.payloads import Payloads
     from tallystick.payloads.values import PayloadInfo, PayloadProgress
     from tallystick.retention import (
+        CompactedLog,
         RetainedLog,
         Retention,
         RetentionHeld,
@@ -141,6 +143,7 @@ _NAMES: Final = {
     "_model.cursor": ("Cursor",),
     "_model.events": (
         "BranchDeletedEvent",
+        "CheckpointDeletedEvent",
         "CheckpointEvent",
         "CompactedEvent",
         "ContextChange",
@@ -207,6 +210,7 @@ _NAMES: Final = {
     "payloads.payloads": ("Payloads",),
     "payloads.values": ("PayloadInfo", "PayloadProgress"),
     "retention": (
+        "CompactedLog",
         "RetainedLog",
         "Retention",
         "RetentionHeld",
@@ -262,10 +266,12 @@ __all__ = [
     "ChangedLog",
     "Changes",
     "Checkpoint",
+    "CheckpointDeletedEvent",
     "CheckpointEvent",
     "Client",
     "Compacted",
     "CompactedEvent",
+    "CompactedLog",
     "Comparison",
     "Conflict",
     "Consistency",

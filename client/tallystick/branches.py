@@ -1,4 +1,4 @@
-"""Requests for branches, of an agent and of a team."""
+"""Requests for branches, of an agent and of a team, and for copies."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tallystick._model.json import check_text, to_unix_ms
 from tallystick._model.listings import BranchInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick.errors import TallystickError
 from tallystick.history.branch_point import BranchPoint, MergeBases, TakenBackMerge, find_branch_point
 from tallystick.history.history import Point
@@ -57,6 +58,22 @@ class Branches:
             lambda node: node.branches.Fork, request, key=request.idempotency_key, timeout_s=timeout_s
         )
         self._calls.session.saw(answer.forked.revision)
+
+    async def copy(
+        self, name: str, expected_seq: int | None, idempotency_key: str | None, timeout_s: float | None
+    ) -> None:
+        """Copy the branch to a new agent; see `Agent.copy_to`."""
+        check_text(name=name)
+        key = self._calls.key(idempotency_key)
+        request = branch_pb2.CopyAgentRequest(
+            agent=self._ref, name=name, idempotency_key=key, expected_seq=expected_seq, actor=self._actor
+        )
+        with needs_upgraded_nodes("copying an agent"):
+            answer = await self._calls.write(
+                lambda node: node.branches.CopyAgent, request, key=key, timeout_s=timeout_s
+            )
+        self._calls.session.saw(answer.revision)
+        self._calls.versions.forget(name)
 
     async def list(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[BranchInfo, None]:
         """Yield the branches; see `Agent.branches`."""

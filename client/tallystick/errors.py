@@ -41,6 +41,7 @@ class Reason(enum.StrEnum):
     SEQ_NOT_FOUND = "SEQ_NOT_FOUND"
     TIME_NOT_FOUND = "TIME_NOT_FOUND"
     PATH_NOT_FOUND = "PATH_NOT_FOUND"
+    AGENT_EXISTS = "AGENT_EXISTS"
     CHECKPOINT_EXISTS = "CHECKPOINT_EXISTS"
     TEAM_CHECKPOINT_NOT_FOUND = "TEAM_CHECKPOINT_NOT_FOUND"
     TEAM_CHECKPOINT_EXISTS = "TEAM_CHECKPOINT_EXISTS"
@@ -93,6 +94,7 @@ class Reason(enum.StrEnum):
     STATE_QUOTA = "STATE_QUOTA"
     BRANCH_QUOTA = "BRANCH_QUOTA"
     TEAM_QUOTA = "TEAM_QUOTA"
+    COPY_QUOTA = "COPY_QUOTA"
     CONTEXT_QUOTA = "CONTEXT_QUOTA"
     WRITERS_QUOTA = "WRITERS_QUOTA"
     LEASE_QUOTA = "LEASE_QUOTA"
@@ -111,6 +113,7 @@ class Reason(enum.StrEnum):
     CONTEXT_SEALED = "CONTEXT_SEALED"
     CONTEXT_DAMAGED = "CONTEXT_DAMAGED"
     WORKER_DOWN = "WORKER_DOWN"
+    ARCHIVE_FAILED = "ARCHIVE_FAILED"
     UNREACHABLE = "UNREACHABLE"
     STOPPING = "STOPPING"
     OVERLOADED = "OVERLOADED"
@@ -301,6 +304,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.TEAM_CHECKPOINT_EXISTS: ErrorRule(
         AlreadyExists, StatusCode.ALREADY_EXISTS, "Choose another name: team checkpoints cannot be changed."
     ),
+    Reason.AGENT_EXISTS: ErrorRule(
+        AlreadyExists, StatusCode.ALREADY_EXISTS, "Choose another name, or delete that agent first."
+    ),
     Reason.BRANCH_EXISTS: ErrorRule(
         AlreadyExists,
         StatusCode.ALREADY_EXISTS,
@@ -457,6 +463,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.TEAM_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Use fewer agents in one request; the message names the limit."
     ),
+    Reason.COPY_QUOTA: ErrorRule(
+        QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Compact the agent's log first, or create a branch instead."
+    ),
     Reason.CONTEXT_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Delete content and compact the context, or split it."
     ),
@@ -520,6 +529,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         "Use another node: this one is downloading an undamaged copy of the document.",
     ),
     Reason.WORKER_DOWN: ErrorRule(Unavailable, StatusCode.UNAVAILABLE, _RETRY),
+    Reason.ARCHIVE_FAILED: ErrorRule(
+        Unavailable, StatusCode.UNAVAILABLE, "Repair the archive that the retention policy names, and retry."
+    ),
     Reason.UNREACHABLE: ErrorRule(
         Unavailable,
         StatusCode.UNAVAILABLE,

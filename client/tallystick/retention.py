@@ -125,6 +125,27 @@ class RetainedLog:
     failure: str
 
 
+@dataclass(frozen=True, slots=True)
+class CompactedLog:
+    """What `Agent.compact` removed.
+
+    Attributes:
+        oldest_seq: the log is complete from the state at this seq on; 0 if nothing was ever removed.
+        mutations, size_bytes, checkpoints: number and size of what was removed. A part whose answer was lost is not
+            counted.
+        archived_to: archive file with the last of them; empty: none.
+        held: what blocks the removal of the rest; empty if nothing does.
+    """
+
+    oldest_seq: int
+    mutations: int
+    size_bytes: int
+    checkpoints: int
+    archived_to: str
+    held: tuple[RetentionHeld, ...]
+    revision: Revision
+
+
 _HOLDS = {
     retention_pb2.RETENTION_HOLD_BRANCH: RetentionHold.BRANCH,
     retention_pb2.RETENTION_HOLD_LEASE: RetentionHold.LEASE,
@@ -142,6 +163,9 @@ _held: Final = _fields(
 )
 plan_of: Final = _fields(retention_pb2.LogPlan, RetentionPlan, held=_held)
 retained_of: Final = _fields(retention_pb2.LogRetained, RetainedLog)
+compacted_of: Final = _fields(
+    retention_pb2.CompactLogResponse, CompactedLog, held=_held, omit=("header", "more", "before", "hash")
+)
 
 PAGE: Final = 100
 

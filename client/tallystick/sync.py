@@ -94,7 +94,7 @@ from tallystick.outbox.reconciler import OnInterference
 from tallystick.payloads.payloads import Payloads
 from tallystick.payloads.sources import Source
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo
-from tallystick.retention import RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
+from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
 from tallystick.runs.pause import Pause
 from tallystick.runs.question import Question
 from tallystick.schemas.bulk_migration import CONCURRENCY
@@ -785,6 +785,42 @@ class SyncAgent:
             ),
         )
 
+    def copy_to(
+        self,
+        name: str,
+        *,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncAgent:
+        """Copy this branch to a new agent of the namespace, atomically. The two are independent afterwards.
+
+        The copy has the state and the retained history with the same seqs, and the checkpoints, pins and turns. Its
+        steps have their status and results, but effect keys of their own. Other branches, the lease and open questions
+        are not copied.
+
+        Example:
+            twin = agent.copy_to("support-2")
+
+        Returns:
+            The new agent, as `client.agent(name)` returns it.
+
+        Raises:
+            AlreadyExists: an agent of that name exists.
+            NotFound: this agent or branch does not exist.
+            Conflict: the log does not end at `expected_seq`; or `SCHEMA_CONFLICT`, the new name has another schema.
+            QuotaExceeded: the history has more than 40,000 records or 64 MiB: `compact` it first.
+            StaleOwner: a lease is held on the new name.
+        """
+        return SyncAgent(
+            self._portal,
+            self._portal.run(
+                self._inner.copy_to(
+                    name, expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s
+                )
+            ),
+        )
+
     def on_branch(self, branch: str) -> SyncAgent:
         """Return the agent on another branch, which need not exist. Nothing is sent."""
         return SyncAgent(self._portal, self._inner.on_branch(branch))
@@ -856,6 +892,86 @@ class SyncAgent:
                 path, patience_s=patience_s, auto_offline=auto_offline, write_back=write_back, assume_new=assume_new
             ),
         )
+
+    def delete_checkpoint(
+        self,
+        name: str,
+        *,
+        missing_ok: bool = False,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Revision:
+        """Delete a checkpoint with its metadata, also if it is pinned. The name can be used again.
+
+        Branches that share the checkpoint lose it too. The state there can still be read by its seq, until `compact`
+        or retention removes it.
+
+        Example:
+            agent.delete_checkpoint("draft-1")
+
+        Raises:
+            NotFound: the agent does not exist; or the checkpoint does not, and `missing_ok` is False.
+            Invalid: this branch only shares the checkpoint; delete it on the branch that the error names.
+            Conflict: the log does not end at `expected_seq`.
+            StaleOwner: another client holds the lease.
+        """
+        return self._portal.run(
+            self._inner.delete_checkpoint(
+                name,
+                missing_ok=missing_ok,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def delete_checkpoints(
+        self,
+        names: Iterable[str],
+        *,
+        missing_ok: bool = False,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> int:
+        """Delete up to 10,000 checkpoints, all or none, and return their number. Otherwise as `delete_checkpoint`.
+
+        Example:
+            agent.delete_checkpoints(["draft-1", "draft-2"], missing_ok=True)
+        """
+        return self._portal.run(
+            self._inner.delete_checkpoints(
+                names,
+                missing_ok=missing_ok,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def compact(self, *, before: int | None = None, timeout_s: float | None = None) -> CompactedLog:
+        """Remove the history before a seq now, so that the state at that seq is the oldest that can be read.
+
+        Removed are the mutations up to and including `before`, and the checkpoints before it that are not pinned. The
+        state and the seq at the end of the log do not change. If the retention policy of the namespace names an
+        archive, the history is written there first. A long history is removed in several commands.
+
+        Example:
+            kept = agent.get_checkpoint("turn-40")
+            done = agent.compact(before=kept.seq)
+            assert not done.held, "a branch, a turn or a lease needs older history"
+
+        Args:
+            before: a seq; None: the end of the log.
+            timeout_s: limits the removal of each 2,000 mutations.
+
+        Raises:
+            NotFound: the agent does not exist, or its log ends before that seq.
+            Unavailable: `ARCHIVE_FAILED`, the archive cannot be written; history that is not there stays.
+            Conflict: the agent was deleted and created again meanwhile.
+        """
+        return self._portal.run(self._inner.compact(before=before, timeout_s=timeout_s))
 
     def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
         """Return the agent's state; `{}` if the agent does not exist. `rehydrate` also returns what came with it."""
@@ -2474,7 +2590,7 @@ class SyncPause:
 
 
 class SyncTeamTransaction:
-    """Appends to several agents, all or none. Created by `Client.transaction`; can be used once.
+    """Appends to and deletions of several agents, all or none. Created by `Client.transaction`; can be used once.
 
     Example:
         with client.transaction() as team:
@@ -2503,7 +2619,7 @@ class SyncTeamTransaction:
 
         The conditions of all calls must hold.
 
-        A part without appends only requires that the agent's log ends at `expected_seq`.
+        A part without appends or a deletion only requires that the agent's log ends at `expected_seq`.
 
         Args:
             agent: the agent's name; or an `Agent`, which also gives branch and lease.
@@ -2516,12 +2632,29 @@ class SyncTeamTransaction:
         """
         return self._inner.agent(agent, branch=branch, expected_seq=expected_seq, epoch=epoch)
 
+    def delete_prefix(self, prefix: str) -> None:
+        """Delete all agents whose names start with the prefix when the transaction is committed; there may be none.
+
+        A transaction deletes at most 1,000 agents (`QuotaExceeded`), and may not append to them. An agent under a lease
+        refuses it, unless it is also deleted through its holder: `team.agent(holder).delete()`.
+
+        Example:
+            with client.transaction() as team:
+                team.agent("index").append(ops.delete("/sessions/s-17"))
+                team.delete_prefix("sessions/s-17/")
+            print(team.result.deleted)
+
+        Raises:
+            Invalid: the block has ended; or the prefix is empty: `client.team().delete(all_agents=True)` deletes all.
+        """
+        self._inner.delete_prefix(prefix)
+
     @property
     def result(self) -> Transacted:
         """The result, after the end of the block.
 
         Raises:
-            Invalid: there is none: the block has not ended, it failed, or nothing was appended.
+            Invalid: there is none: the block has not ended, it failed, or it was empty.
         """
         return self._inner.result
 
@@ -2668,6 +2801,30 @@ class SyncTeam:
             Invalid: the checkpoint was made from a list of agents: fork each of them.
         """
         return self._portal.run(self._inner.fork(name, branch, idempotency_key=idempotency_key, timeout_s=timeout_s))
+
+    def delete(
+        self, *, all_agents: bool = False, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> int:
+        """Delete all agents with the prefix, each as `Agent.delete` does, and return their number.
+
+        Up to 1,000 agents with 200,000 mutations are deleted atomically. More are deleted in batches of that size, in
+        the order of their names. After an error the earlier batches stay deleted: call it again. Agents that are
+        created meanwhile may stay. Team checkpoints stay too.
+
+        Example:
+            count = client.team("user-17/").delete()
+
+        Args:
+            all_agents: allow the empty prefix, which deletes all agents of the namespace.
+            timeout_s: limits each batch.
+
+        Raises:
+            StaleOwner: an agent has a lease; the metadata name it.
+            Invalid: the prefix is empty; or the team is on a branch.
+        """
+        return self._portal.run(
+            self._inner.delete(all_agents=all_agents, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
 
 
 class SyncSchemas:

@@ -70,6 +70,7 @@ from tallystick_node.services.retention.archive.payload_files import PayloadFile
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
 from tallystick_node.services.retention.dry_run import RetentionDryRun
 from tallystick_node.services.retention.log_reader import LogReader
+from tallystick_node.services.retention.on_request import RequestedCompaction
 from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.schema_checks import SchemaChecks
@@ -176,17 +177,18 @@ class NodeParts:
         )
         self._retention = RetentionService(log, reads.retention, self.time.unix_ms, lambda: replica.version)
         self._log_reader = LogReader(log, reads)
+        archives = open_archives(config.archives, self._host.files, config.node_id)
+        archiving = ArchiveWriter(archives, PayloadFiles(log, reads.payloads))
         self.retention_task = RetentionTask(
             self._log_reader,
-            ArchiveWriter(
-                open_archives(config.archives, self._host.files, config.node_id), PayloadFiles(log, reads.payloads)
-            ),
+            archiving,
             self._retention.compact,
             lambda: replica.kernel.term if replica.kernel.is_leader else None,
             self.time,
             every_s=config.retention_every_s,
             actor=f"node:{config.node_id}",
         )
+        self._compaction = RequestedCompaction(log, self._log_reader, self._retention, archiving, self.retention_task)
 
     def _build_links(self, on_removed: Callable[[str], None]) -> None:
         config, host, replica, identity = self._config, self._host, self.replica, self._data.identity
@@ -317,6 +319,7 @@ class NodeParts:
                 self._retention,
                 RetentionDryRun(self._log, self._log_reader, self._host.clock, self.time.removal_unix_ms),
                 self.retention_task,
+                self._compaction,
                 headers,
             ),
             schemas=SchemaServicer(

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from tallystick._model.causality import observed, observed_message
 from tallystick._model.events import (
     BranchDeletedEvent,
+    CheckpointDeletedEvent,
     CheckpointEvent,
     CompactedEvent,
     ContextChange,
@@ -256,6 +257,9 @@ _EVENTS: Final[Mapping[str, Converter[Any, Event]]] = {
     "schema_registered": _fields(schema_pb2.SchemaRegistered, SchemaEvent, omit=("namespace",)),
     "compacted": _fields(retention_pb2.LogCompacted, CompactedEvent, given=("agent", "branch")),
     "checkpoint_pinned": _fields(retention_pb2.CheckpointPinned, PinnedEvent, given=("agent", "branch")),
+    "checkpoint_deleted": _fields(
+        retention_pb2.CheckpointDeleted, CheckpointDeletedEvent, given=("agent", "branch"), taken=revision
+    ),
     "retention_set": _fields(
         retention_pb2.RetentionSet,
         RetentionEvent,
@@ -267,7 +271,7 @@ _EVENTS: Final[Mapping[str, Converter[Any, Event]]] = {
     ),
 }
 
-EVENT_VERSION: Final = 2
+EVENT_VERSION: Final = 3
 """Version of the events and operations that this client reads. New kinds raise it; see `api/event_versions.py`."""
 READS: Final = (("tallystick-event-version", str(EVENT_VERSION)),)
 """Metadata for calls whose answers contain events or operations."""

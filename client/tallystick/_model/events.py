@@ -33,6 +33,25 @@ class CheckpointEvent:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckpointDeletedEvent:
+    """A checkpoint of an agent, at `seq`, was deleted. `taken` is the revision of its creation."""
+
+    agent: str
+    branch: str
+    name: str
+    seq: int
+    taken: Revision
+    actor: str
+    time_unix_ms: int
+    revision: Revision
+
+    @property
+    def time(self) -> datetime:
+        """When it was deleted, by cluster time."""
+        return to_time(self.time_unix_ms)
+
+
+@dataclass(frozen=True, slots=True)
 class DeletedEvent:
     """An agent was deleted. Its log ended at `last_seq`."""
 
@@ -197,6 +216,8 @@ class TeamCheckpointDeletedEvent:
 class CompactedEvent:
     """Retention removed the oldest mutations of an agent, up to `anchor_seq`.
 
+    The copy of a compacted log begins with such an event, which has removed nothing.
+
     Attributes:
         hash: hash of the newest removed mutation, which the next one continues.
         state_digest: SHA-256 of the canonical JSON of the state there.
@@ -283,6 +304,7 @@ class RetentionEvent:
 Event = (
     MutationEvent
     | CheckpointEvent
+    | CheckpointDeletedEvent
     | DeletedEvent
     | ForkedEvent
     | BranchDeletedEvent

@@ -12,7 +12,7 @@ from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike
 from tallystick._model.listings import QUESTIONS, BranchInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick.agents.state_writer import StateWriter
+from tallystick.agents.history_remover import HistoryRemover
 from tallystick.branches import Branches
 from tallystick.errors import AlreadyExists, Invalid, Reason, TallystickError
 from tallystick.history.diff import StateChange
@@ -33,7 +33,7 @@ from tallystick.v1 import branch_pb2, state_pb2
 ResultT = TypeVar("ResultT")
 
 
-class Agent(StateWriter):
+class Agent(HistoryRemover):
     """One branch of an agent: its log, state and checkpoints. Created by `Client.agent`; holds no connection.
 
     Every method may raise `Unavailable` (nothing happened). A write may raise `Undecided` (it may have been applied):
@@ -198,6 +198,36 @@ class Agent(StateWriter):
                 raise
         return self.on_branch(branch)
 
+    async def copy_to(
+        self,
+        name: str,
+        *,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Agent:
+        """Copy this branch to a new agent of the namespace, atomically. The two are independent afterwards.
+
+        The copy has the state and the retained history with the same seqs, and the checkpoints, pins and turns. Its
+        steps have their status and results, but effect keys of their own. Other branches, the lease and open questions
+        are not copied.
+
+        Example:
+            twin = await agent.copy_to("support-2")
+
+        Returns:
+            The new agent, as `client.agent(name)` returns it.
+
+        Raises:
+            AlreadyExists: an agent of that name exists.
+            NotFound: this agent or branch does not exist.
+            Conflict: the log does not end at `expected_seq`; or `SCHEMA_CONFLICT`, the new name has another schema.
+            QuotaExceeded: the history has more than 40,000 records or 64 MiB: `compact` it first.
+            StaleOwner: a lease is held on the new name.
+        """
+        await self._branches.copy(name, expected_seq, idempotency_key, timeout_s)
+        return self._other(name)
+
     def on_branch(self, branch: str) -> Agent:
         """Return the agent on another branch, which need not exist. Nothing is sent."""
         return Agent(
@@ -241,8 +271,7 @@ class Agent(StateWriter):
         self._calls.session.saw(answer.revision)
         self._calls.versions.forget(self.name)
         self._calls.observing.remove_log(self.name, self.branch)
-        self._steps.forget()
-        self._saver.forget()
+        self._forget_log()
         await self._withdraw_questions(self.branch)
         return convert.revision(answer.revision)
 
@@ -267,8 +296,7 @@ class Agent(StateWriter):
         self._calls.session.saw(answer.revision)
         self._calls.versions.forget(self.name)
         self._calls.observing.remove_log(self.name)
-        self._steps.forget()
-        self._saver.forget()
+        self._forget_log()
         await self._withdraw_questions(None)
         return convert.revision(answer.revision)
 
@@ -305,6 +333,11 @@ class Agent(StateWriter):
 
     def _other(self, name: str) -> Agent:
         return Agent(self._calls, namespace=self.namespace, name=name, actor=self._actor, consistency=self._consistency)
+
+    def _forget_log(self) -> None:
+        """Drop what this object knows of its log, which was deleted."""
+        self._steps.forget()
+        self._saver.forget()
 
     async def _withdraw_questions(self, branch: str | None) -> None:
         if not self.name.startswith(QUESTIONS):

@@ -40,6 +40,7 @@ WriteT = TypeVar(
     state_pb2.CheckpointRequest,
     state_pb2.DeleteAgentRequest,
     branch_pb2.DeleteBranchRequest,
+    retention_pb2.DeleteCheckpointsRequest,
 )
 
 

@@ -144,7 +144,7 @@ class Questions:
             for question in listed:
                 yield question
             known = {question.key for question in listed}
-            request = state_pb2.WatchRequest(namespace=self._namespace, agent_prefix=_prefix(agent))
+            request = state_pb2.WatchRequest(namespace=self._namespace, agent_prefix=prefix_of_questions(agent))
             with suppress(Compacted):  # the watch was behind: list them again
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:
                     async for event in events:
@@ -168,7 +168,9 @@ class Questions:
         return count
 
     async def _names(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[str, None]:
-        listed = list_agents(self._calls, self._namespace, _prefix(agent), Consistency.LINEARIZABLE, timeout_s)
+        listed = list_agents(
+            self._calls, self._namespace, prefix_of_questions(agent), Consistency.LINEARIZABLE, timeout_s
+        )
         async with aclosing(listed) as agents:
             async for info in agents:
                 yield info.name
@@ -201,13 +203,14 @@ def _asked(event: MutationEvent) -> Question | None:
     return Question.from_json(stored) if isinstance(stored, dict) else None
 
 
-def _prefix(agent: str | None) -> str:
+def prefix_of_questions(agent: str | None) -> str:
+    """Return the name prefix of the agents that hold the questions of an agent, or of all agents."""
     check_text(agent=agent)
     return QUESTIONS if agent is None else f"{QUESTIONS}{digest_of(agent)}/"
 
 
 def _log_name(agent: str, question_id: str) -> str:
-    return _prefix(agent) + question_id
+    return prefix_of_questions(agent) + question_id
 
 
 def _id_in(log_name: str) -> str:

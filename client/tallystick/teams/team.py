@@ -1,4 +1,4 @@
-"""Team checkpoints of several agents, and rollbacks to them.
+"""Team checkpoints of several agents, rollbacks to them, and the deletion of the agents.
 
 - Checkpoints belong to the namespace: every `Team` finds them by name.
 - A rollback appends mutations, so the history stays. Concurrent writes make it fail.
@@ -15,12 +15,13 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
 from tallystick._model.json import ObjectLike, check_text, encode
 from tallystick._model.listings import QUESTIONS
-from tallystick._model.log import Consistency, Mutation, Operation, OperationKind, Revision, SeqRange
+from tallystick._model.log import MAIN, Consistency, Mutation, Operation, OperationKind, Revision, SeqRange
 from tallystick._rpc.calls import Calls
 from tallystick.branches import fork_team
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.state_migrator import StateMigrator
+from tallystick.teams.deletion import delete_team
 from tallystick.teams.transaction import TeamTransaction
 from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted, team_checkpoint, team_state
 from tallystick.v1 import branch_pb2, common_pb2, team_pb2
@@ -253,6 +254,40 @@ class Team:
             actor=self._actor,
         )
         return await fork_team(self._calls, request, cut.revision, timeout_s)
+
+    async def delete(
+        self, *, all_agents: bool = False, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> int:
+        """Delete all agents with the prefix, each as `Agent.delete` does, and return their number.
+
+        Up to 1,000 agents with 200,000 mutations are deleted atomically. More are deleted in batches of that size, in
+        the order of their names. After an error the earlier batches stay deleted: call it again. Agents that are
+        created meanwhile may stay. Team checkpoints stay too.
+
+        Example:
+            count = await client.team("user-17/").delete()
+
+        Args:
+            all_agents: allow the empty prefix, which deletes all agents of the namespace.
+            timeout_s: limits each batch.
+
+        Raises:
+            StaleOwner: an agent has a lease; the metadata name it.
+            Invalid: the prefix is empty; or the team is on a branch.
+        """
+        if self._branch != MAIN:
+            raise Invalid(
+                f"this team is on branch {self._branch!r}, but agents are deleted with all their branches",
+                metadata={"field": "branch"},
+            )
+        request = team_pb2.DeleteTeamRequest(
+            namespace=self._namespace,
+            prefix=self._prefix,
+            all_agents=all_agents,
+            idempotency_key=self._calls.key(idempotency_key),
+            actor=self._actor,
+        )
+        return await delete_team(self._calls, request, timeout_s)
 
     async def _upcast(self, state: TeamState, schemas: StateSchemas, timeout_s: float | None) -> TeamState:
         """Migrate the state to this program's schema version.

@@ -103,11 +103,17 @@ class PartAppended:
 
 @dataclass(frozen=True, slots=True)
 class Transacted:
-    """The result of a committed transaction: one part for each log, in order, and the revision of the last mutation."""
+    """The result of a committed transaction: one part for each log that it appended to, in order.
+
+    Attributes:
+        revision: that of its last mutation or deletion.
+        deleted: names of the agents that it deleted, sorted.
+    """
 
     parts: tuple[PartAppended, ...]
     revision: Revision
     replayed: bool = False
+    deleted: tuple[str, ...] = ()
 
 
 def _cursors(contexts: Iterable[team_pb2.TeamContext]) -> Mapping[str, Cursor]:
@@ -142,11 +148,13 @@ def team_state(message: team_pb2.TeamState) -> TeamState:
     return TeamState(member, state, message.head_seq, message.is_gone, message.state)
 
 
-def transacted(request: team_pb2.TransactRequest, answer: team_pb2.TransactResponse) -> Transacted:
+def transacted(
+    request: team_pb2.TransactRequest, answer: team_pb2.TransactResponse, deleted: Iterable[str]
+) -> Transacted:
     """Convert the response to a transaction."""
     parts = [
         _part(part, agent=asked.agent.agent, branch=asked.agent.branch)
         for asked, part in zip(request.parts, answer.parts, strict=True)
         if asked.mutations
     ]
-    return Transacted(tuple(parts), convert.revision(answer.revision), answer.replayed)
+    return Transacted(tuple(parts), convert.revision(answer.revision), answer.replayed, tuple(deleted))

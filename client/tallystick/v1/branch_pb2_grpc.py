@@ -61,6 +61,11 @@ class BranchServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_branch__pb2.FindMergeBaseRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_branch__pb2.FindMergeBaseResponse.FromString,
                 _registered_method=True)
+        self.CopyAgent = channel.unary_unary(
+                '/tallystick.v1.BranchService/CopyAgent',
+                request_serializer=tallystick_dot_v1_dot_branch__pb2.CopyAgentRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_branch__pb2.CopyAgentResponse.FromString,
+                _registered_method=True)
 
 
 class BranchServiceServicer(object):
@@ -102,6 +107,14 @@ class BranchServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CopyAgent(self, request, context):
+        """Creates an independent agent with the state, retained history, checkpoints and steps of a log, atomically. Refused
+        as BEHIND until all nodes support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BranchServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -129,6 +142,11 @@ def add_BranchServiceServicer_to_server(servicer, server):
                     servicer.FindMergeBase,
                     request_deserializer=tallystick_dot_v1_dot_branch__pb2.FindMergeBaseRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_branch__pb2.FindMergeBaseResponse.SerializeToString,
+            ),
+            'CopyAgent': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyAgent,
+                    request_deserializer=tallystick_dot_v1_dot_branch__pb2.CopyAgentRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_branch__pb2.CopyAgentResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -268,6 +286,33 @@ class BranchService(object):
             '/tallystick.v1.BranchService/FindMergeBase',
             tallystick_dot_v1_dot_branch__pb2.FindMergeBaseRequest.SerializeToString,
             tallystick_dot_v1_dot_branch__pb2.FindMergeBaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CopyAgent(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.BranchService/CopyAgent',
+            tallystick_dot_v1_dot_branch__pb2.CopyAgentRequest.SerializeToString,
+            tallystick_dot_v1_dot_branch__pb2.CopyAgentResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -528,6 +528,215 @@ class PinCheckpointResponse(_message.Message):
 Global___PinCheckpointResponse: _TypeAlias = PinCheckpointResponse  # noqa: Y015
 
 @_typing.final
+class CompactLogRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    before: _builtins.int
+    """The state at this seq becomes the oldest one: the mutations up to and including it are removed, and the checkpoints
+    before it that are not pinned. Absent: the head.
+    """
+    hash: _builtins.bytes
+    """hash of the mutation at `before`; empty: not checked"""
+    actor: _builtins.str
+    @_builtins.property
+    def agent(self) -> _common_pb2.AgentRef: ...
+    def __init__(
+        self,
+        *,
+        agent: _common_pb2.AgentRef | None = ...,
+        before: _builtins.int | None = ...,
+        hash: _builtins.bytes = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "agent", b"agent", "before", b"before"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "actor", b"actor", "agent", b"agent", "before", b"before", "hash", b"hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__before: _TypeAlias = _typing.Literal["before"]  # noqa: Y015
+    _WhichOneofArgType__before: _TypeAlias = _typing.Literal["_before", b"_before"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__before) -> _WhichOneofReturnType__before | None: ...
+
+Global___CompactLogRequest: _TypeAlias = CompactLogRequest  # noqa: Y015
+
+@_typing.final
+class CompactLogResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    OLDEST_SEQ_FIELD_NUMBER: _builtins.int
+    MUTATIONS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    ARCHIVED_TO_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    oldest_seq: _builtins.int
+    """the log is complete from the state at this seq on"""
+    mutations: _builtins.int
+    """number of mutations removed"""
+    size_bytes: _builtins.int
+    checkpoints: _builtins.int
+    archived_to: _builtins.str
+    """empty: not archived"""
+    more: _builtins.bool
+    """more can be removed: call again with `before` and `hash`"""
+    before: _builtins.int
+    hash: _builtins.bytes
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def held(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetentionHeld]:
+        """what blocks the removal of the rest"""
+
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        oldest_seq: _builtins.int = ...,
+        mutations: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        checkpoints: _builtins.int = ...,
+        archived_to: _builtins.str = ...,
+        held: _abc.Iterable[Global___RetentionHeld] | None = ...,
+        more: _builtins.bool = ...,
+        before: _builtins.int = ...,
+        hash: _builtins.bytes = ...,
+        revision: _common_pb2.Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_to", b"archived_to", "before", b"before", "checkpoints", b"checkpoints", "hash", b"hash", "header", b"header", "held", b"held", "more", b"more", "mutations", b"mutations", "oldest_seq", b"oldest_seq", "revision", b"revision", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompactLogResponse: _TypeAlias = CompactLogResponse  # noqa: Y015
+
+@_typing.final
+class DeleteCheckpointsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MISSING_OK_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    missing_ok: _builtins.bool
+    """a name without a checkpoint is no error"""
+    idempotency_key: _builtins.str
+    expected_seq: _builtins.int
+    epoch: _builtins.int
+    """as in AppendRequest"""
+    actor: _builtins.str
+    @_builtins.property
+    def agent(self) -> _common_pb2.AgentRef: ...
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """at most 10,000"""
+
+    def __init__(
+        self,
+        *,
+        agent: _common_pb2.AgentRef | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        missing_ok: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
+        expected_seq: _builtins.int | None = ...,
+        epoch: _builtins.int = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "expected_seq", b"expected_seq"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "missing_ok", b"missing_ok", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
+    _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
+
+Global___DeleteCheckpointsRequest: _TypeAlias = DeleteCheckpointsRequest  # noqa: Y015
+
+@_typing.final
+class DeleteCheckpointsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    """number of checkpoints"""
+    replayed: _builtins.bool
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        deleted: _builtins.int = ...,
+        revision: _common_pb2.Revision | None = ...,
+        replayed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "header", b"header", "replayed", b"replayed", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteCheckpointsResponse: _TypeAlias = DeleteCheckpointsResponse  # noqa: Y015
+
+@_typing.final
+class CheckpointDeleted(_message.Message):
+    """Watch event: a checkpoint was deleted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SEQ_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    seq: _builtins.int
+    actor: _builtins.str
+    time_unix_ms: _builtins.int
+    @_builtins.property
+    def taken(self) -> _common_pb2.Revision:
+        """revision of the deleted checkpoint"""
+
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        seq: _builtins.int = ...,
+        taken: _common_pb2.Revision | None = ...,
+        actor: _builtins.str = ...,
+        time_unix_ms: _builtins.int = ...,
+        revision: _common_pb2.Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "taken", b"taken"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "revision", b"revision", "seq", b"seq", "taken", b"taken", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckpointDeleted: _TypeAlias = CheckpointDeleted  # noqa: Y015
+
+@_typing.final
 class LogCompacted(_message.Message):
     """Watch event: the oldest mutations of a log were removed."""
 

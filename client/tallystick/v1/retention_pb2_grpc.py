@@ -62,6 +62,16 @@ class RetentionServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_retention__pb2.PinCheckpointRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_retention__pb2.PinCheckpointResponse.FromString,
                 _registered_method=True)
+        self.CompactLog = channel.unary_unary(
+                '/tallystick.v1.RetentionService/CompactLog',
+                request_serializer=tallystick_dot_v1_dot_retention__pb2.CompactLogRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_retention__pb2.CompactLogResponse.FromString,
+                _registered_method=True)
+        self.DeleteCheckpoints = channel.unary_unary(
+                '/tallystick.v1.RetentionService/DeleteCheckpoints',
+                request_serializer=tallystick_dot_v1_dot_retention__pb2.DeleteCheckpointsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_retention__pb2.DeleteCheckpointsResponse.FromString,
+                _registered_method=True)
 
 
 class RetentionServiceServicer(object):
@@ -102,6 +112,21 @@ class RetentionServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CompactLog(self, request, context):
+        """Removes old history of one log now, as much as one command may. It is archived first if the policy names an archive.
+        Refused as BEHIND until all nodes support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteCheckpoints(self, request, context):
+        """Deletes checkpoints of one log, all or none, also pinned ones. Refused as BEHIND until all nodes support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RetentionServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -129,6 +154,16 @@ def add_RetentionServiceServicer_to_server(servicer, server):
                     servicer.PinCheckpoint,
                     request_deserializer=tallystick_dot_v1_dot_retention__pb2.PinCheckpointRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_retention__pb2.PinCheckpointResponse.SerializeToString,
+            ),
+            'CompactLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompactLog,
+                    request_deserializer=tallystick_dot_v1_dot_retention__pb2.CompactLogRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_retention__pb2.CompactLogResponse.SerializeToString,
+            ),
+            'DeleteCheckpoints': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteCheckpoints,
+                    request_deserializer=tallystick_dot_v1_dot_retention__pb2.DeleteCheckpointsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_retention__pb2.DeleteCheckpointsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -269,6 +304,60 @@ class RetentionService(object):
             '/tallystick.v1.RetentionService/PinCheckpoint',
             tallystick_dot_v1_dot_retention__pb2.PinCheckpointRequest.SerializeToString,
             tallystick_dot_v1_dot_retention__pb2.PinCheckpointResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CompactLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.RetentionService/CompactLog',
+            tallystick_dot_v1_dot_retention__pb2.CompactLogRequest.SerializeToString,
+            tallystick_dot_v1_dot_retention__pb2.CompactLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteCheckpoints(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.RetentionService/DeleteCheckpoints',
+            tallystick_dot_v1_dot_retention__pb2.DeleteCheckpointsRequest.SerializeToString,
+            tallystick_dot_v1_dot_retention__pb2.DeleteCheckpointsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -959,6 +959,7 @@ class WatchEvent(_message.Message):
     SCHEMA_REGISTERED_FIELD_NUMBER: _builtins.int
     RETENTION_SET_FIELD_NUMBER: _builtins.int
     TEAM_CHECKPOINT_DELETED_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_DELETED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef:
         """absent for the events marked "only without a filter" """
@@ -999,6 +1000,10 @@ class WatchEvent(_message.Message):
     def team_checkpoint_deleted(self) -> Global___TeamCheckpointDeleted:
         """only without a filter"""
 
+    @_builtins.property
+    def checkpoint_deleted(self) -> _retention_pb2.CheckpointDeleted:
+        """from event version 3 on"""
+
     def __init__(
         self,
         *,
@@ -1016,12 +1021,13 @@ class WatchEvent(_message.Message):
         schema_registered: _schema_pb2.SchemaRegistered | None = ...,
         retention_set: _retention_pb2.RetentionSet | None = ...,
         team_checkpoint_deleted: Global___TeamCheckpointDeleted | None = ...,
+        checkpoint_deleted: _retention_pb2.CheckpointDeleted | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch_deleted", b"branch_deleted", "checkpoint", b"checkpoint", "checkpoint_pinned", b"checkpoint_pinned", "compacted", b"compacted", "context", b"context", "deleted", b"deleted", "event", b"event", "forked", b"forked", "lease", b"lease", "mutation", b"mutation", "retention_set", b"retention_set", "schema_registered", b"schema_registered", "team_checkpoint", b"team_checkpoint", "team_checkpoint_deleted", b"team_checkpoint_deleted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch_deleted", b"branch_deleted", "checkpoint", b"checkpoint", "checkpoint_deleted", b"checkpoint_deleted", "checkpoint_pinned", b"checkpoint_pinned", "compacted", b"compacted", "context", b"context", "deleted", b"deleted", "event", b"event", "forked", b"forked", "lease", b"lease", "mutation", b"mutation", "retention_set", b"retention_set", "schema_registered", b"schema_registered", "team_checkpoint", b"team_checkpoint", "team_checkpoint_deleted", b"team_checkpoint_deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch_deleted", b"branch_deleted", "checkpoint", b"checkpoint", "checkpoint_pinned", b"checkpoint_pinned", "compacted", b"compacted", "context", b"context", "deleted", b"deleted", "event", b"event", "forked", b"forked", "lease", b"lease", "mutation", b"mutation", "retention_set", b"retention_set", "schema_registered", b"schema_registered", "team_checkpoint", b"team_checkpoint", "team_checkpoint_deleted", b"team_checkpoint_deleted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch_deleted", b"branch_deleted", "checkpoint", b"checkpoint", "checkpoint_deleted", b"checkpoint_deleted", "checkpoint_pinned", b"checkpoint_pinned", "compacted", b"compacted", "context", b"context", "deleted", b"deleted", "event", b"event", "forked", b"forked", "lease", b"lease", "mutation", b"mutation", "retention_set", b"retention_set", "schema_registered", b"schema_registered", "team_checkpoint", b"team_checkpoint", "team_checkpoint_deleted", b"team_checkpoint_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["mutation", "checkpoint", "deleted", "context", "lease", "forked", "branch_deleted", "team_checkpoint", "compacted", "checkpoint_pinned", "schema_registered", "retention_set", "team_checkpoint_deleted"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["mutation", "checkpoint", "deleted", "context", "lease", "forked", "branch_deleted", "team_checkpoint", "compacted", "checkpoint_pinned", "schema_registered", "retention_set", "team_checkpoint_deleted", "checkpoint_deleted"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 

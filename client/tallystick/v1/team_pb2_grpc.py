@@ -40,6 +40,16 @@ class TeamServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_team__pb2.TransactRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_team__pb2.TransactResponse.FromString,
                 _registered_method=True)
+        self.TransactAndDelete = channel.unary_unary(
+                '/tallystick.v1.TeamService/TransactAndDelete',
+                request_serializer=tallystick_dot_v1_dot_team__pb2.TransactAndDeleteRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_team__pb2.TransactAndDeleteResponse.FromString,
+                _registered_method=True)
+        self.DeleteTeam = channel.unary_unary(
+                '/tallystick.v1.TeamService/DeleteTeam',
+                request_serializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.FromString,
+                _registered_method=True)
         self.TakeTeamCheckpoint = channel.unary_unary(
                 '/tallystick.v1.TeamService/TakeTeamCheckpoint',
                 request_serializer=tallystick_dot_v1_dot_team__pb2.TakeTeamCheckpointRequest.SerializeToString,
@@ -74,6 +84,20 @@ class TeamServiceServicer(object):
     def Transact(self, request, context):
         """Appends atomically to several logs, in one Raft entry. An error identifies the refused part by `agent` and `branch`
         in its metadata.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TransactAndDelete(self, request, context):
+        """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteTeam(self, request, context):
+        """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -119,6 +143,16 @@ def add_TeamServiceServicer_to_server(servicer, server):
                     servicer.Transact,
                     request_deserializer=tallystick_dot_v1_dot_team__pb2.TransactRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_team__pb2.TransactResponse.SerializeToString,
+            ),
+            'TransactAndDelete': grpc.unary_unary_rpc_method_handler(
+                    servicer.TransactAndDelete,
+                    request_deserializer=tallystick_dot_v1_dot_team__pb2.TransactAndDeleteRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_team__pb2.TransactAndDeleteResponse.SerializeToString,
+            ),
+            'DeleteTeam': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteTeam,
+                    request_deserializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.SerializeToString,
             ),
             'TakeTeamCheckpoint': grpc.unary_unary_rpc_method_handler(
                     servicer.TakeTeamCheckpoint,
@@ -174,6 +208,60 @@ class TeamService(object):
             '/tallystick.v1.TeamService/Transact',
             tallystick_dot_v1_dot_team__pb2.TransactRequest.SerializeToString,
             tallystick_dot_v1_dot_team__pb2.TransactResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TransactAndDelete(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.TeamService/TransactAndDelete',
+            tallystick_dot_v1_dot_team__pb2.TransactAndDeleteRequest.SerializeToString,
+            tallystick_dot_v1_dot_team__pb2.TransactAndDeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteTeam(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.TeamService/DeleteTeam',
+            tallystick_dot_v1_dot_team__pb2.DeleteTeamRequest.SerializeToString,
+            tallystick_dot_v1_dot_team__pb2.DeleteTeamResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,6 +37,10 @@ class TeamServiceStub:
     """Appends atomically to several logs, in one Raft entry. An error identifies the refused part by `agent` and `branch`
     in its metadata.
     """
+    TransactAndDelete: _grpc.UnaryUnaryMultiCallable[_team_pb2.TransactAndDeleteRequest, _team_pb2.TransactAndDeleteResponse]
+    """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
+    DeleteTeam: _grpc.UnaryUnaryMultiCallable[_team_pb2.DeleteTeamRequest, _team_pb2.DeleteTeamResponse]
+    """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
     TakeTeamCheckpoint: _grpc.UnaryUnaryMultiCallable[_team_pb2.TakeTeamCheckpointRequest, _team_pb2.TakeTeamCheckpointResponse]
     """Records the heads of several logs under one name, all at the same revision."""
     GetTeamCheckpoint: _grpc.UnaryUnaryMultiCallable[_team_pb2.GetTeamCheckpointRequest, _team_pb2.GetTeamCheckpointResponse]
@@ -55,6 +59,10 @@ class TeamServiceAsyncStub(TeamServiceStub):
     """Appends atomically to several logs, in one Raft entry. An error identifies the refused part by `agent` and `branch`
     in its metadata.
     """
+    TransactAndDelete: _aio.UnaryUnaryMultiCallable[_team_pb2.TransactAndDeleteRequest, _team_pb2.TransactAndDeleteResponse]  # type: ignore[assignment]
+    """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
+    DeleteTeam: _aio.UnaryUnaryMultiCallable[_team_pb2.DeleteTeamRequest, _team_pb2.DeleteTeamResponse]  # type: ignore[assignment]
+    """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
     TakeTeamCheckpoint: _aio.UnaryUnaryMultiCallable[_team_pb2.TakeTeamCheckpointRequest, _team_pb2.TakeTeamCheckpointResponse]  # type: ignore[assignment]
     """Records the heads of several logs under one name, all at the same revision."""
     GetTeamCheckpoint: _aio.UnaryUnaryMultiCallable[_team_pb2.GetTeamCheckpointRequest, _team_pb2.GetTeamCheckpointResponse]  # type: ignore[assignment]
@@ -76,6 +84,22 @@ class TeamServiceServicer(metaclass=_abc_1.ABCMeta):
         """Appends atomically to several logs, in one Raft entry. An error identifies the refused part by `agent` and `branch`
         in its metadata.
         """
+
+    @_abc_1.abstractmethod
+    def TransactAndDelete(
+        self,
+        request: _team_pb2.TransactAndDeleteRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_team_pb2.TransactAndDeleteResponse, _abc.Awaitable[_team_pb2.TransactAndDeleteResponse]]:
+        """A transaction that also deletes agents, or only that. Refused as BEHIND until all nodes support it."""
+
+    @_abc_1.abstractmethod
+    def DeleteTeam(
+        self,
+        request: _team_pb2.DeleteTeamRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_team_pb2.DeleteTeamResponse, _abc.Awaitable[_team_pb2.DeleteTeamResponse]]:
+        """Deletes the agents with a name prefix, as many as one command may. Refused as BEHIND until all nodes support it."""
 
     @_abc_1.abstractmethod
     def TakeTeamCheckpoint(

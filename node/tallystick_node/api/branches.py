@@ -1,4 +1,4 @@
-"""Implements `tallystick.v1.BranchService`: forks, lists and deletes branches."""
+"""Implements `tallystick.v1.BranchService`: forks, lists and deletes branches, and copies agents."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tallystick_node.services.logs import WriteOptions
 from tallystick_node.services.merges import MergeService
 from tallystick_node.storage.state.queries import At, AtCheckpoint, AtLastTurn, AtSeq, AtTime, Branch, Head
 
-WriteRequest = branch_pb2.ForkRequest | branch_pb2.ForkTeamRequest | branch_pb2.DeleteBranchRequest
+WriteRequest = (
+    branch_pb2.ForkRequest | branch_pb2.ForkTeamRequest | branch_pb2.DeleteBranchRequest | branch_pb2.CopyAgentRequest
+)
 
 
 class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
@@ -75,6 +77,17 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         deleted = await self._branches.delete(write, request.epoch)
         return branch_pb2.DeleteBranchResponse(
             header=self._headers.make(), revision=messages.revision(deleted.position), replayed=deleted.replayed
+        )
+
+    @calls.unary
+    async def CopyAgent(  # noqa: N802
+        self, request: branch_pb2.CopyAgentRequest, context: Context
+    ) -> branch_pb2.CopyAgentResponse:
+        expected_seq = request.expected_seq if request.HasField("expected_seq") else None
+        write = _write(request, messages.target(request.agent), expected_seq, context)
+        done = await self._branches.copy(write, request.name)
+        return branch_pb2.CopyAgentResponse(
+            header=self._headers.make(), revision=messages.revision(done.position), replayed=done.replayed
         )
 
     @calls.unary

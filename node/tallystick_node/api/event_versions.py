@@ -28,7 +28,7 @@ class NewOperation(NamedTuple):
     as_older: Callable[[state_pb2.Operation], Iterable[state_pb2.Operation]]
 
 
-EVENTS: Final[Mapping[str, int]] = {}
+EVENTS: Final[Mapping[str, int]] = {"checkpoint_deleted": 3}
 """Version by the field of `WatchEvent`."""
 CONTEXT_CHANGES: Final[Mapping[state_pb2.ContextChange.ValueType, int]] = {state_pb2.CONTEXT_CHANGE_SCHEMA_EXTENDED: 2}
 LEASE_CHANGES: Final[Mapping[lease_pb2.LeaseChange.ValueType, int]] = {}

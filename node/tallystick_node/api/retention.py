@@ -10,12 +10,15 @@ from tallystick.v1 import retention_pb2, retention_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.names import check_name
 from tallystick_node.core.retention_types import (
+    Hold,
     RetentionPolicy,
     RetentionRecord,
 )
 from tallystick_node.services.retention.dry_run import LogPlan, RetentionDryRun
+from tallystick_node.services.retention.on_request import CompactedPart, CompactionRequest, RequestedCompaction
 from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.services.retention.task import LogRetained, RetentionTask
 
@@ -24,11 +27,17 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
     """Implements `tallystick.v1.RetentionService`."""
 
     def __init__(
-        self, retention: RetentionService, planner: RetentionDryRun, task: RetentionTask, headers: Headers
+        self,
+        retention: RetentionService,
+        planner: RetentionDryRun,
+        task: RetentionTask,
+        compaction: RequestedCompaction,
+        headers: Headers,
     ) -> None:
         self._retention = retention
         self._planner = planner
         self._task = task
+        self._compaction = compaction
         self._headers = headers
 
     @calls.unary
@@ -104,7 +113,44 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
             header=self._headers.make(), revision=messages.revision(done.position), replayed=done.replayed
         )
 
+    @calls.unary
+    async def CompactLog(  # noqa: N802
+        self, request: retention_pb2.CompactLogRequest, context: Context
+    ) -> retention_pb2.CompactLogResponse:
+        before = request.before if request.HasField("before") else None
+        actor = calls.actor(context, request.actor)
+        asked = CompactionRequest(messages.target(request.agent), before, request.hash, actor)
+        done = await self._compaction.compact(asked, calls.timeout_s(context))
+        return _compacted(done, header=self._headers.make())
 
+    @calls.unary
+    async def DeleteCheckpoints(  # noqa: N802
+        self, request: retention_pb2.DeleteCheckpointsRequest, context: Context
+    ) -> retention_pb2.DeleteCheckpointsResponse:
+        command = DeleteCheckpoints(
+            0,
+            messages.target(request.agent),
+            tuple(request.names),
+            request.missing_ok,
+            expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
+            epoch=request.epoch,
+            actor=calls.actor(context, request.actor),
+        )
+        done = await self._retention.delete_checkpoints(command, request.idempotency_key, calls.timeout_s(context))
+        return retention_pb2.DeleteCheckpointsResponse(
+            header=self._headers.make(),
+            deleted=done.deleted,
+            revision=messages.revision(done.position),
+            replayed=done.replayed,
+        )
+
+
+def _held(hold: Hold) -> retention_pb2.RetentionHeld:
+    kind = retention_pb2.RetentionHold.ValueType(hold.kind)
+    return retention_pb2.RetentionHeld(hold=kind, seq=hold.seq + 1, detail=hold.detail)
+
+
+_compacted: Final = messages.fields(CompactedPart, retention_pb2.CompactLogResponse, given=("header",), held=_held)
 policy_of: Final = Fields()(retention_pb2.RetentionPolicy, RetentionPolicy)
 policy: Final = Fields()(RetentionPolicy, retention_pb2.RetentionPolicy)
 _info: Final = messages.fields(RetentionRecord, retention_pb2.RetentionInfo, policy=policy)
@@ -123,10 +169,5 @@ def plan_log(found: LogPlan) -> retention_pb2.LogPlan:
         size_bytes=found.size_bytes,
         checkpoints=found.checkpoints,
         wanted_below_seq=plan.wanted_seq + 1,
-        held=[
-            retention_pb2.RetentionHeld(
-                hold=retention_pb2.RetentionHold.ValueType(hold.kind), seq=hold.seq + 1, detail=hold.detail
-            )
-            for hold in plan.held
-        ],
+        held=map(_held, plan.held),
     )

@@ -1,14 +1,16 @@
-"""Implements `tallystick.v1.TeamService`: transactions over several agents, and team checkpoints."""
+"""Implements `tallystick.v1.TeamService`: transactions over several agents, their deletion, and team checkpoints."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, context_pb2, team_pb2, team_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, read_options
 from tallystick_node.api.revisions import position_of
+from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.logs import AppendResult
 from tallystick_node.core.teams import (
     ContextCursor,
@@ -17,6 +19,7 @@ from tallystick_node.core.teams import (
     TeamCheckpointRecord,
     TeamMember,
 )
+from tallystick_node.core.transactions import TransactionResult
 from tallystick_node.core.types import MAIN, Target
 from tallystick_node.services.teams import MemberState, RequestedPart, TeamService
 
@@ -39,11 +42,46 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
             actor=calls.actor(context, request.actor),
             timeout_s=calls.timeout_s(context),
         )
-        return team_pb2.TransactResponse(
+        return _transaction(done, header=self._headers.make())
+
+    @calls.unary
+    async def TransactAndDelete(  # noqa: N802
+        self, request: team_pb2.TransactAndDeleteRequest, context: Context
+    ) -> team_pb2.TransactAndDeleteResponse:
+        asked = request.transaction
+        agents, actor = tuple(map(_deletion, request.agents)), calls.actor(context, asked.actor)
+        done = await self._teams.delete_agents(
+            DeleteAgents(0, asked.namespace, agents, tuple(request.prefixes), actor=actor),
+            [_part(asked.namespace, part) for part in asked.parts],
+            key=asked.idempotency_key,
+            timeout_s=calls.timeout_s(context),
+        )
+        return team_pb2.TransactAndDeleteResponse(
+            header=self._headers.make(), transaction=_transaction(done.transaction, header=None), deleted=done.deleted
+        )
+
+    @calls.unary
+    async def DeleteTeam(  # noqa: N802
+        self, request: team_pb2.DeleteTeamRequest, context: Context
+    ) -> team_pb2.DeleteTeamResponse:
+        if not (request.prefix or request.all_agents):
+            raise Invalid(
+                "the empty prefix matches all agents of the namespace: set all_agents to delete them",
+                metadata={"field": "prefix"},
+            )
+        actor = calls.actor(context, request.actor)
+        done = await self._teams.delete_agents(
+            DeleteAgents(0, request.namespace, (), (request.prefix,), actor=actor, is_batch=True, after=request.after),
+            (),
+            key=request.idempotency_key,
+            timeout_s=calls.timeout_s(context),
+        )
+        return team_pb2.DeleteTeamResponse(
             header=self._headers.make(),
-            parts=[_transacted(part) for part in done.parts],
-            revision=messages.revision(done.position),
-            replayed=done.replayed,
+            deleted=done.deleted,
+            more=done.more,
+            revision=messages.revision(done.transaction.position),
+            replayed=done.transaction.replayed,
         )
 
     @calls.unary
@@ -125,6 +163,10 @@ def _part(namespace: str, part: team_pb2.TransactionPart) -> RequestedPart:
 
 
 _transacted: Final = messages.fields(AppendResult, team_pb2.TransactedPart, omit=("replayed", "checkpoint"))
+_transaction: Final = messages.fields(
+    TransactionResult, team_pb2.TransactResponse, given=("header",), parts=_transacted
+)
+_deletion: Final = messages.fields(team_pb2.AgentDeletion, NamedDeletion, agent="agent")
 _record: Final = messages.fields(
     TeamCheckpointRecord,
     team_pb2.TeamCheckpointInfo,

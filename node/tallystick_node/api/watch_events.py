@@ -12,6 +12,7 @@ from tallystick_node.api.messages import agent_ref, fields, lease_change
 from tallystick_node.api.retention import policy
 from tallystick_node.api.revisions import revision
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.context_types import ContextEvent
 from tallystick_node.core.leases import LeaseEvent
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
@@ -41,6 +42,10 @@ _EVENTS: Final[Mapping[type[Event], tuple[str, Converter[Any, Any]]]] = {
         fields(CompactedEvent, retention_pb2.LogCompacted, anchor_seq="seq", omit=("target",)),
     ),
     PinnedEvent: ("checkpoint_pinned", fields(PinnedEvent, retention_pb2.CheckpointPinned, omit=("target",))),
+    CheckpointDeletedEvent: (
+        "checkpoint_deleted",
+        fields(CheckpointDeletedEvent, retention_pb2.CheckpointDeleted, taken=revision, omit=("target",)),
+    ),
     RetentionEvent: ("retention_set", fields(RetentionEvent, retention_pb2.RetentionSet, policy=policy)),
 }
 """The field of `WatchEvent` for each event, and its converter. No filter wants the events that are missing here."""

@@ -21,6 +21,7 @@ from tallystick_node.cli.causality import changed, compare
 from tallystick_node.cli.checkpoints import list_checkpoints, pin, unpin
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.copy import copy
 from tallystick_node.cli.edit import edit_state
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.export import export_log
@@ -37,6 +38,7 @@ from tallystick_node.cli.output import (
     write_json,
 )
 from tallystick_node.cli.printable import one_line, printable
+from tallystick_node.cli.removal import compact, delete_checkpoint, delete_team
 from tallystick_node.cli.steps import end_step, show_steps
 from tallystick_node.cli.units import parse_time
 
@@ -167,6 +169,8 @@ def _line(event: tallystick.Event) -> Text:
         return Text(
             one_line(f"checkpoint {made.name} at {made.seq}, step {made.step}  {clock(made.time)}"), style="cyan"
         )
+    if isinstance(event, tallystick.CheckpointDeletedEvent):
+        return Text(one_line(f"checkpoint {event.name} at {event.seq} deleted  {clock(event.time)}"), style="red")
     if isinstance(event, tallystick.ContextEvent):
         return Text(one_line(f"context {event.context} {event.change}  {clock(event.time)}"))
     if isinstance(event, tallystick.TeamCheckpointEvent):
@@ -276,5 +280,9 @@ for _command in (
     fork_team,
     list_branches,
     delete_branch,
+    delete_checkpoint,
+    delete_team,
+    compact,
+    copy,
 ):
     agent.add_command(_command)

@@ -12,6 +12,7 @@ from tallystick import (
     BranchDeletedEvent,
     BranchInfo,
     Checkpoint,
+    CheckpointDeletedEvent,
     CheckpointEvent,
     CompactedEvent,
     ContextEvent,
@@ -86,6 +87,8 @@ def event(event: Event) -> Record:
         return {"type": "mutation", "agent": event.agent, "branch": event.branch, **mutation(event.mutation)}
     if isinstance(event, CheckpointEvent):
         return {"type": "checkpoint", "agent": event.agent, "branch": event.branch, **checkpoint(event.checkpoint)}
+    if isinstance(event, CheckpointDeletedEvent):
+        return {"type": "checkpoint deleted", **fields(event, name="checkpoint")}
     if isinstance(event, ContextEvent):
         return {"type": "context", **fields(event), "version": event.version or None}
     if isinstance(event, (CompactedEvent, PinnedEvent, RetentionEvent)):

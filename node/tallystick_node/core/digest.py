@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final, assert_never
 
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
 from tallystick_node.core.hashing import hash_packed, hash_parts, pack_u32, pack_u64
 from tallystick_node.core.leases import LeaseEvent
@@ -85,6 +86,8 @@ def _hash_event(event: Event) -> bytes:
             return hash_packed(b"compacted", event, (event.hash, event.state_digest, counts))
         case PinnedEvent():
             return hash_packed(b"pinned" if event.is_pinned else b"unpinned", event, (event.name.encode(),))
+        case CheckpointDeletedEvent():
+            return hash_packed(b"checkpoint deleted", event, (event.name.encode(), pack_u64(event.taken)))
         case RetentionEvent():
             age_s, mutations, size_bytes, archive = event.policy
             head = b"retention" + pack_u64(age_s) + pack_u64(mutations) + pack_u64(size_bytes)

@@ -130,6 +130,35 @@ COMPARED_OBSERVATIONS: Final = 100_000
 TRANSACTION_PARTS: Final = 100
 """Logs that one transaction appends to. Together with the logs whose end it only checks, `TEAM_AGENTS`."""
 
+DELETED_AGENTS: Final = 1000
+"""Agents that one transaction deletes. Fixed: more are refused with `TEAM_QUOTA`; the deletion of a team continues with
+another command."""
+
+DELETED_MUTATIONS: Final = 200_000
+"""Retained mutations of the agents that one transaction deletes, without the agent that has most. Fixed: as
+`DELETED_AGENTS`."""
+
+DELETED_PREFIXES: Final = 100
+"""Name prefixes that one transaction deletes."""
+
+DELETED_CHECKPOINTS: Final = 10_000
+"""Checkpoints that one request deletes."""
+
+COPIED_RECORDS: Final = 40_000
+"""Retained mutations, checkpoints, attempts at steps, turns and references to payloads of an agent that is copied,
+together. Fixed: more are refused with `COPY_QUOTA`."""
+
+COPIED_BYTES: Final = 64 * 1024 * 1024
+"""Retained mutations, checkpoints and retained states of an agent that is copied, together. Fixed: more is refused with
+`COPY_QUOTA`."""
+
+RECEIPTS_REMEMBERED: Final = 65_536
+"""Idempotency keys that the cluster remembers of copies, deletions of teams and checkpoints, and transactions with
+deletions: at least the newest ones up to this number. Fixed."""
+
+RECEIPTS_PRUNE_STEP: Final = 4096
+"""Number of those keys that are removed at a time. Fixed."""
+
 COMPACTED_MUTATIONS: Final = 10_000
 """Mutations that one compaction of a log removes. Fixed: the next compaction removes more."""
 

@@ -27,6 +27,7 @@ from tallystick_node.core.operations import apply_operation, is_needless
 from tallystick_node.core.types import MAIN, Applied, LogRecord, OperationKind, RememberedKey
 
 if TYPE_CHECKING:
+    from tallystick_node.core.leases import LeaseEvent
     from tallystick_node.core.tables import Tables
     from tallystick_node.core.types import Idempotency, Mutation, Operation, Target
 
@@ -105,7 +106,10 @@ class MutationEvent(NamedTuple):
 
 
 class CheckpointEvent(NamedTuple):
-    """A checkpoint that was taken. `hash` is that of the mutation at `seq`, empty at seq 0."""
+    """A checkpoint that was taken. `hash` is that of the mutation at `seq`, empty at seq 0.
+
+    Of a deleted checkpoint, retries get one without metadata, pending calls, observations and `state_digest`.
+    """
 
     position: int
     target: Target
@@ -302,6 +306,8 @@ def _replay_append(command: Append, event: MutationEvent | CheckpointEvent, know
         return append_result(event, known.mutations, replayed=True)
     taken, wanted = (event.name, event.step, event.metadata, event.pending_calls), command.checkpoint
     is_same = wanted is None or (wanted.name, wanted.step, wanted.metadata, wanted.pending_calls) == taken
+    if wanted is not None and not event.state_digest:  # it was deleted since
+        is_same = (wanted.name, wanted.step) == (event.name, event.step)
     if not (known.mutations and is_same):
         raise checks.key_reused(command.idempotency.key if command.idempotency is not None else "")
     return AppendResult(
@@ -408,9 +414,15 @@ def _delete_agent(tables: Tables, command: DeleteAgent) -> Applied:
     checks.check_unused_key(tables, log, command.idempotency)
     leases.check_epoch(tables, command.target, command.epoch)
     checks.check_expected_seq(command.expected_seq, log.seq)
+    events = remove_agent(tables, command, log)
+    return Applied(DeleteResult(events[-1].position, log.seq, events[-1].time_unix_ms), events)
+
+
+def remove_agent(tables: Tables, command: DeleteAgent, log: LogRecord) -> tuple[LeaseEvent | DeletedEvent, ...]:
+    """Delete an agent whose conditions were checked. Return the events: ends of its leases, then the deletion."""
     ended = leases.end_leases_of_agent(tables, command)
     payloads.remove_references_of_agent(tables, command.target, command.time_unix_ms)
     time_unix_ms = max(log.time_unix_ms, command.time_unix_ms)
     deleted = DeletedEvent(tables.position + 1, command.target, log.seq, time_unix_ms, command.actor)
     tables.delete_agent(log, deleted, command.idempotency)
-    return Applied(DeleteResult(deleted.position, deleted.seq, deleted.time_unix_ms), (*ended, deleted))
+    return (*ended, deleted)

@@ -230,6 +230,10 @@ class PayloadTables(Protocol):
         """Remove the references of a log. Return the number for each payload id."""
         ...
 
+    def remove_references_at(self, log_number: int, seq: int, staying: Collection[bytes]) -> Mapping[bytes, int]:
+        """Remove the references at a seq, except those to the payloads `staying`. Return the number for each id."""
+        ...
+
     def remove_references_below(self, log_number: int, seq: int, staying: Collection[int]) -> Mapping[bytes, int]:
         """Remove the references before a seq, except those at `staying`. Return the number for each payload id."""
         ...

@@ -39,7 +39,7 @@ from tallystick_node.core.types import Applied
 if TYPE_CHECKING:
     from tallystick_node.core.logs import MutationEvent
     from tallystick_node.core.tables import Tables
-    from tallystick_node.core.types import Mutation, Target
+    from tallystick_node.core.types import LogRecord, Mutation, Target
 
 
 _NAMED_AT_MOST: Final = 16
@@ -115,6 +115,12 @@ def remove_references_before(
     """
     gone = tables.payloads.remove_references_below(log_number, below_seq, staying)
     _released(tables, target.namespace, gone, time_unix_ms)
+
+
+def remove_references_at(tables: Tables, log: LogRecord, seq: int, used: Collection[bytes], time_unix_ms: int) -> None:
+    """Remove the references of one seq of a log, except those to the payloads `used`."""
+    gone = tables.payloads.remove_references_at(log.number, seq, used)
+    _released(tables, log.target.namespace, gone, time_unix_ms)
 
 
 def payload_not_found(namespace: str, wanted: bytes, where: Mapping[str, str]) -> NotFound:

@@ -8,6 +8,8 @@
 - States at pinned checkpoints, team checkpoints, starts of branches and the newest merged points are retained
   separately. Merges start from the last two.
 - A compaction needs neither a lease nor an expected seq, since the end of the log does not change.
+- A policy leaves the newest mutation, and checkpoints that idempotency keys refer to. A complete compaction, which a
+  client requests for one log, removes them too: the state before the newest mutation may hold what has to go.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from typing import TYPE_CHECKING, assert_never
 
 from tallystick.errors import Conflict
 from tallystick_node.core import checks, limits, payloads, runs
+from tallystick_node.core.checkpoint_deletions import release_unused_payloads, remove_checkpoints
 from tallystick_node.core.payload_types import find_payload_ids
 from tallystick_node.core.retention_types import (
     Anchor,
@@ -117,12 +120,13 @@ def _set(tables: Tables, command: SetRetention) -> Applied:
 def _compact(tables: Tables, command: CompactLog) -> Applied:
     log = checks.find_log(tables, command.target)
     retention = tables.retention
+    if command.is_complete:
+        _check_archive(tables, command)
     before = retention.anchor(log)
     gone_seq = before.point.seq if before is not None else log.fork_seq
-    position = before.compacted_position if before is not None else log.fork_position
     wanted = command.below_seq - 1
     if wanted <= gone_seq:
-        return Applied(CompactResult(position, gone_seq))
+        return _keep_anchor(tables, command, log, before, ())
     if wanted > log.seq:
         raise checks.seq_not_found(log.seq)
     if tables.branches.hash_at(log, wanted) != command.hash:
@@ -130,15 +134,48 @@ def _compact(tables: Tables, command: CompactLog) -> Applied:
             f"seq {wanted} of agent {log.target.agent!r} has another hash", metadata={"head_seq": str(log.seq)}
         )
     held = tuple(find_holds(tables, log))
-    # The newest mutation stays: a log is never empty, and its first mutation shows where it begins.
-    upto = min(wanted, log.seq - 1, gone_seq + limits.COMPACTED_MUTATIONS, *(hold.seq for hold in held))
+    last_seq = log.seq if command.is_complete else log.seq - 1
+    upto = min(wanted, last_seq, gone_seq + limits.COMPACTED_MUTATIONS, *(hold.seq for hold in held))
     if upto <= gone_seq:
-        return Applied(CompactResult(position, gone_seq, held=held))
+        return _keep_anchor(tables, command, log, before, held)
     upto = retention.reach(log, upto, limits.COMPACTED_BYTES)
     upto = _keep_named_states(tables, log, gone_seq, upto)
     if command.removes_ended_runs:
         _remove_ended_runs(tables, log, upto)
     return _move_anchor(tables, command, log, before, upto, held)
+
+
+def _check_archive(tables: Tables, command: CompactLog) -> None:
+    record = tables.retention.policy(command.target.namespace)
+    if record is not None and record.policy.archive not in {"", command.archive}:
+        raise Conflict(
+            f"the history is not in the archive {record.policy.archive!r}, which the retention policy names now",
+            metadata={"archive": record.policy.archive},
+        )
+
+
+def _keep_anchor(
+    tables: Tables, command: CompactLog, log: LogRecord, anchor: Anchor | None, held: tuple[Hold, ...]
+) -> Applied:
+    """Answer a compaction that removes no mutation. A complete one removes what earlier ones left before the anchor."""
+    if anchor is None:
+        return Applied(CompactResult(log.fork_position, log.fork_seq, held=held))
+    checkpoints = _remove_leftovers(tables, command, log, anchor.point.seq) if command.is_complete else 0
+    if not checkpoints:
+        return Applied(CompactResult(anchor.compacted_position, anchor.point.seq, held=held))
+    event = _compacted(tables, command, log, anchor, 0, checkpoints)
+    return Applied(CompactResult(event.position, event.seq, 0, 0, checkpoints, held), (event,))
+
+
+def _remove_leftovers(tables: Tables, command: CompactLog, log: LogRecord, anchor_seq: int) -> int:
+    """Remove checkpoints, states and references up to the anchor that nothing needs. Return how many checkpoints."""
+    below_seq = min(anchor_seq, command.below_seq - 1)
+    taken = tables.checkpoint_deletions.unpinned(log, below_seq, limits.COMPACTED_MUTATIONS)
+    remove_checkpoints(tables, log, taken, command.time_unix_ms)
+    staying = tables.retention.kept_seqs(log, anchor_seq)
+    payloads.remove_references_before(tables, log.target, log.number, anchor_seq, staying, command.time_unix_ms)
+    release_unused_payloads(tables, log, anchor_seq, command.time_unix_ms)
+    return len(taken)
 
 
 def _remove_ended_runs(tables: Tables, log: LogRecord, upto: int) -> None:
@@ -162,7 +199,7 @@ def _keep_named_states(tables: Tables, log: LogRecord, gone_seq: int, upto: int)
         if size_bytes > limits.COMPACTED_STATES_BYTES and seq > gone_seq:
             return seq
         kept = tables.retention.state(log, seq)
-        _keep(tables, log, kept)
+        keep_state(tables, log, kept)
         size_bytes += len(kept.state)
     return upto
 
@@ -180,7 +217,7 @@ def _move_anchor(
     size_bytes, first_position = retention.weigh(log, upto)
     gone = upto - (before.point.seq if before is not None else log.fork_seq)
     position = tables.position + 1
-    _keep(tables, log, state)
+    keep_state(tables, log, state)
     anchor = Anchor(
         point=state.point,
         digest=state.digest,
@@ -193,28 +230,38 @@ def _move_anchor(
     payloads.remove_references_before(
         tables, log.target, log.number, upto, retention.kept_seqs(log, upto), command.time_unix_ms
     )
+    if command.is_complete:
+        checkpoints += _remove_leftovers(tables, command, log, upto)
+    event = _compacted(tables, command, log, anchor, gone, checkpoints)
+    return Applied(CompactResult(position, upto, gone, size_bytes, checkpoints, held), (event,))
+
+
+def _compacted(
+    tables: Tables, command: CompactLog, log: LogRecord, anchor: Anchor, mutations: int, checkpoints: int
+) -> CompactedEvent:
+    """Add the event of a compaction, and return it."""
     event = CompactedEvent(
-        position=position,
+        position=tables.position + 1,
         target=log.target,
-        seq=upto,
+        seq=anchor.point.seq,
         time_unix_ms=max(log.time_unix_ms, command.time_unix_ms),
         actor=command.actor,
-        hash=state.point.hash,
-        state_digest=state.digest,
-        mutations=gone,
+        hash=anchor.point.hash,
+        state_digest=anchor.digest,
+        mutations=mutations,
         checkpoints=checkpoints,
     )
-    retention.add_compaction(log, event)
-    return Applied(CompactResult(position, upto, gone, size_bytes, checkpoints, held), (event,))
+    tables.retention.add_compaction(log, event)
+    return event
 
 
 def reset_to(tables: Tables, log: LogRecord, kept: KeptState, position: int) -> None:
     """Give a new branch its own copy of the state at its start: its parent has only that state."""
-    _keep(tables, log, kept)
+    keep_state(tables, log, kept)
     tables.retention.save_anchor(log, Anchor(kept.point, kept.digest, 0, 0, position, position))
 
 
-def _keep(tables: Tables, log: LogRecord, kept: KeptState) -> None:
+def keep_state(tables: Tables, log: LogRecord, kept: KeptState) -> None:
     """Store a retained state of a log, with references to its payloads."""
     tables.retention.keep(log, kept)
     payloads.add_references(tables, log.target.namespace, log.number, kept.point.seq, find_payload_ids(kept.state))
@@ -235,7 +282,9 @@ def _pin(tables: Tables, command: PinCheckpoint) -> Applied:
     anchor = retention.anchor(owner)
     is_behind = anchor is not None and taken.seq < anchor.point.seq
     if command.is_pinned and is_behind and not retention.is_kept(owner, taken.seq):
-        _keep(tables, owner, retention.state(owner, taken.seq))  # it was retained for another reason, which may end
+        keep_state(
+            tables, owner, retention.state(owner, taken.seq)
+        )  # it was retained for another reason, which may end
     event = PinnedEvent(
         position=tables.position + 1,
         target=owner.target,

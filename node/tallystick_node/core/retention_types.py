@@ -39,7 +39,10 @@ class SetRetention:
 class CompactLog:
     """Remove a log's own mutations before `below_seq`, unless something needs them. `hash`: of the last one.
 
-    `removes_ended_runs`: also remove the steps of runs that ended in them; since version 2 of the cluster.
+    Attributes:
+        removes_ended_runs: also remove the steps of runs that ended in them; since version 2 of the cluster.
+        is_complete: also remove the newest mutation, and checkpoints that idempotency keys refer to; since version 3.
+        archive: with `is_complete`, the archive that has the mutations; refused if the policy names another one.
     """
 
     time_unix_ms: int
@@ -48,6 +51,8 @@ class CompactLog:
     hash: bytes
     actor: str = ""
     removes_ended_runs: bool = False
+    is_complete: bool = False
+    archive: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +261,10 @@ class RetentionTables(Protocol):
 
     def keep(self, log: LogRecord, kept: KeptState) -> None:
         """Store a retained state as the log's own."""
+        ...
+
+    def drop_states(self, log: LogRecord, below: int) -> Sequence[int]:
+        """Remove the log's own retained states before a seq, unless `named` returns them. Return their seqs."""
         ...
 
     def kept_seqs(self, log: LogRecord, below: int) -> Sequence[int]:

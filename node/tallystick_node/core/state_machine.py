@@ -14,8 +14,11 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from tallystick.errors import Refused
 from tallystick_node.core import (
+    agent_deletions,
     branches,
+    checkpoint_deletions,
     contexts,
+    copies,
     leases,
     payloads,
     retention,
@@ -24,6 +27,7 @@ from tallystick_node.core import (
     teams,
     transactions,
 )
+from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents
 from tallystick_node.core.branches import (
     BranchCommand,
     BranchDeletedEvent,
@@ -33,6 +37,7 @@ from tallystick_node.core.branches import (
     ForkResult,
     ForkTeam,
 )
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent, CheckpointsDeleteResult, DeleteCheckpoints
 from tallystick_node.core.context_types import (
     AllocateWriters,
     ContextDeleteResult,
@@ -48,6 +53,7 @@ from tallystick_node.core.context_types import (
     WriterIdsEvent,
     WriterIdsResult,
 )
+from tallystick_node.core.copies import CopyAgent, CopyResult
 from tallystick_node.core.leases import (
     AcquireLease,
     ExpireLease,
@@ -115,8 +121,12 @@ ContextCommand: TypeAlias = (
 )
 """Commands on shared contexts. A retry is recognized by its content; `AllocateWriters` assigns new ids each time."""
 
+ReceiptCommand: TypeAlias = DeleteAgents | DeleteCheckpoints | CopyAgent
+"""Commands since version 3. A retry is recognized by its receipt (`receipts.py`)."""
+
 Command: TypeAlias = (
     AgentCommand
+    | ReceiptCommand
     | LeaseCommand
     | StepCommand
     | ContextCommand
@@ -129,7 +139,14 @@ Command: TypeAlias = (
 
 
 AgentEvent: TypeAlias = (
-    MutationEvent | CheckpointEvent | DeletedEvent | ForkedEvent | BranchDeletedEvent | CompactedEvent | PinnedEvent
+    MutationEvent
+    | CheckpointEvent
+    | DeletedEvent
+    | ForkedEvent
+    | BranchDeletedEvent
+    | CompactedEvent
+    | PinnedEvent
+    | CheckpointDeletedEvent
 )
 """Events that belong to a log."""
 
@@ -152,6 +169,9 @@ Outcome: TypeAlias = (
     AppendResult
     | CheckpointResult
     | DeleteResult
+    | AgentsDeleteResult
+    | CheckpointsDeleteResult
+    | CopyResult
     | ForkResult
     | TransactionResult
     | TeamCheckpointResult
@@ -194,6 +214,12 @@ def apply(tables: Tables, command: Command) -> Applied:
                 return payloads.decide(tables, command)
             case SetRetention() | CompactLog() | PinCheckpoint():
                 return retention.decide(tables, command)
+            case DeleteAgents():
+                return agent_deletions.decide(tables, command)
+            case DeleteCheckpoints():
+                return checkpoint_deletions.decide(tables, command)
+            case CopyAgent():
+                return copies.decide(tables, command)
             case RegisterSchema():
                 return schemas.decide(tables, command)
             case _:

@@ -14,12 +14,16 @@ from tallystick_node.core.payload_types import PayloadTables
 from tallystick_node.core.retention_types import RetentionTables
 
 if TYPE_CHECKING:
+    from tallystick_node.core.agent_deletions import AgentDeletionTables
     from tallystick_node.core.branches import BranchDeletedEvent, BranchTables, ForkedEvent
     from tallystick_node.core.causality import ObservationTables
+    from tallystick_node.core.checkpoint_deletions import CheckpointDeletionTables
     from tallystick_node.core.context_types import ContextTables
+    from tallystick_node.core.copies import CopyTables
     from tallystick_node.core.leases import LeaseTables
     from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
     from tallystick_node.core.merges import MergeTables
+    from tallystick_node.core.receipts import ReceiptTables
     from tallystick_node.core.schemas import SchemaTables
     from tallystick_node.core.state_machine import Event, PlainEvent
     from tallystick_node.core.steps import StepTables
@@ -61,6 +65,18 @@ class Tables(Protocol):
 
     @property
     def retention(self) -> RetentionTables: ...
+
+    @property
+    def receipts(self) -> ReceiptTables: ...
+
+    @property
+    def agent_deletions(self) -> AgentDeletionTables: ...
+
+    @property
+    def checkpoint_deletions(self) -> CheckpointDeletionTables: ...
+
+    @property
+    def copies(self) -> CopyTables: ...
 
     def add_event(self, event: PlainEvent) -> None:
         """Add an event that belongs to no log, at the next position."""

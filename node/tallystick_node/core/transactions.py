@@ -90,7 +90,12 @@ def decide(tables: Tables, command: Transact) -> Applied:
     """
     known = find_first_attempt(tables, command)
     if known is not None:
-        return Applied(_replay(tables, command, known))
+        return Applied(replay(tables, command, known))
+    return Applied(*append_parts(tables, command))
+
+
+def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, tuple[MutationEvent, ...]]:
+    """Apply a transaction that is no retry, and return its result and events. Raises as `decide`."""
     logs = [_checked(tables, at, part, command.schemas) for at, part in enumerate(command.parts)]
     rising = [_raised(tables, at, part, log) for at, (part, log) in enumerate(zip(command.parts, logs, strict=True))]
     offsets = offsets_of(command, by_name=command.version > 0)
@@ -109,7 +114,7 @@ def decide(tables: Tables, command: Transact) -> Applied:
         decided = _write(tables, command, at, log, documents[at], rising[at], keys[at])
         events += decided
         outcomes[at] = append_result(decided[-1], len(decided))
-    return Applied(TransactionResult(events[-1].position, tuple(outcomes)), tuple(events))
+    return TransactionResult(tables.position, tuple(outcomes)), tuple(events)
 
 
 def load_states(tables: Tables, logs: Iterable[LogRecord | None]) -> Iterator[EditableState]:
@@ -159,7 +164,8 @@ def _add_part_to_error(at: int, part: Part) -> Iterator[None]:
         raise
 
 
-def _replay(tables: Tables, command: Transact, known: FirstAttempt) -> TransactionResult:
+def replay(tables: Tables, command: Transact, known: FirstAttempt) -> TransactionResult:
+    """Return the result of a transaction's first attempt."""
     offsets = offsets_of(command, by_name=known.by_name)
     answers = [
         _recalled(tables, part, known.before + offset + len(part.mutations))

@@ -1,7 +1,8 @@
 """Convert commands to messages of the log and back by the names of their fields.
 
 This has all commands but `Append`, which is converted by hand for speed, and those whose message has another structure:
-forks and transactions. The names of a command, its message and its field in `log_pb2.Command` correspond.
+forks, transactions and deletions of several agents. The names of a command, its message and its field in
+`log_pb2.Command` correspond.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from google.protobuf.message import Message
 from tallystick._model.fields import Converter, Fields, Rule
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core.branches import DeleteBranch
+from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.context_types import (
     AllocateWriters,
     CreateContext,
@@ -24,6 +26,7 @@ from tallystick_node.core.context_types import (
     SealContext,
     StartEpoch,
 )
+from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Checkpoint, DeleteAgent
 from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
@@ -86,6 +89,8 @@ _FORMATS: Final[Mapping[type[Command], _Format]] = {
     ),
     DeleteAgent: _format(DeleteAgent, log_pb2.DeleteAgent),
     DeleteBranch: _format(DeleteBranch, log_pb2.DeleteBranch),
+    DeleteCheckpoints: _format(DeleteCheckpoints, log_pb2.DeleteCheckpoints),
+    CopyAgent: _format(CopyAgent, log_pb2.CopyAgent),
     AcquireLease: _format(AcquireLease, log_pb2.AcquireLease),
     RenewLease: _format(RenewLease, log_pb2.RenewLease),
     ReleaseLease: _format(ReleaseLease, log_pb2.ReleaseLease),

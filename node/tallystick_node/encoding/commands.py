@@ -18,7 +18,10 @@ from google.protobuf.message import DecodeError
 from tallystick.log.v1 import log_pb2
 from tallystick.v1 import common_pb2
 from tallystick_node.core import limits
+from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.branches import DeleteBranch, Fork, ForkTeam
+from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
+from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
 from tallystick_node.core.names import check_name
@@ -39,6 +42,7 @@ from tallystick_node.encoding.fields import check_bytes, check_idempotency, chec
 from tallystick_node.encoding.leases import encode_lease_command
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.encoding.payloads import encode_payload_command
+from tallystick_node.encoding.receipts import decode_agent_deletions, encode_receipt_command
 from tallystick_node.encoding.retention import encode_retention_command
 from tallystick_node.encoding.schemas import encode_schema_command
 from tallystick_node.encoding.steps import encode_step_command
@@ -101,6 +105,8 @@ def encode_command(command: Command) -> bytes:
         return _serialized(encode_payload_command(command))
     if isinstance(command, (SetRetention, CompactLog, PinCheckpoint)):
         return _serialized(encode_retention_command(command))
+    if isinstance(command, (DeleteAgents, DeleteCheckpoints, CopyAgent)):
+        return _serialized(encode_receipt_command(command))
     return _serialized(encode_context_command(command))
 
 
@@ -199,7 +205,9 @@ def _decode(message: log_pb2.Command) -> Command:
         case "fork":
             return decode_fork(message)
         case "transact":
-            return decode_transaction(message)
+            return decode_transaction(message.transact, message.time_unix_ms)
+        case "delete_agents":
+            return decode_agent_deletions(message)
         case _:
             return decode_fields(message)
 

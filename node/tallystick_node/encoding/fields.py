@@ -29,6 +29,16 @@ def check_number(field: str, value: int, limit: int) -> None:
         )
 
 
+def check_count(field: str, count: int, limit: int) -> None:
+    """Raise `Invalid` (`TOO_LARGE`) if a list has more than `limit` items."""
+    if count > limit:
+        raise Invalid(
+            f"{count} {field}, the limit is {limit}",
+            reason=Reason.TOO_LARGE,
+            metadata={"field": field, "limit": str(limit), "unit": "items"},
+        )
+
+
 def check_target(target: Target) -> None:
     """Raise `Invalid` (`INVALID_NAME`) unless namespace, agent and branch are valid names."""
     check_name("namespace", target.namespace)

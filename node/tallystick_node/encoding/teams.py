@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Final
 
 from tallystick._model.fields import Fields
-from tallystick.errors import Invalid, Reason
+from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.hashing import hash_parts
@@ -19,7 +19,7 @@ from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Target
 from tallystick_node.encoding.bodies import decode_idempotency, encode_fields, encode_idempotency
 from tallystick_node.encoding.causality import without_observed
-from tallystick_node.encoding.fields import check_bytes, check_idempotency, check_metadata, check_target
+from tallystick_node.encoding.fields import check_bytes, check_count, check_idempotency, check_metadata, check_target
 from tallystick_node.encoding.mutations import decode_mutation
 
 _FINGERPRINT_BYTES: Final = 16
@@ -33,14 +33,21 @@ def keyed_transaction(command: Transact, key: str) -> Transact:
     """
     if not key:
         return command
-    asked = tuple(
-        [part._replace(epoch=0, head=None, mutations=without_observed(part.mutations)) for part in command.parts]
-    )
-    as_asked = _fingerprint(encode_team_command(Transact(0, asked)))
-    asked = tuple(sorted(asked, key=lambda part: (not part.mutations, part.target)))
+    asked = as_asked(command.parts)
+    in_order = _fingerprint(encode_team_command(Transact(0, asked)))
     # With the version, it never equals a fingerprint that nodes of version 1 stored.
-    by_name = _fingerprint(encode_team_command(Transact(0, asked, version=2)))
-    return replace(command, idempotency=Idempotency(key, as_asked), fingerprint=by_name)
+    in_any_order = _fingerprint(encode_team_command(Transact(0, by_name(asked), version=2)))
+    return replace(command, idempotency=Idempotency(key, in_order), fingerprint=in_any_order)
+
+
+def as_asked(parts: Sequence[Part]) -> tuple[Part, ...]:
+    """Return the parts without what may differ between the attempts of a request."""
+    return tuple([part._replace(epoch=0, head=None, mutations=without_observed(part.mutations)) for part in parts])
+
+
+def by_name(parts: Sequence[Part]) -> tuple[Part, ...]:
+    """Return the parts sorted by the names of their logs, those with mutations first."""
+    return tuple(sorted(parts, key=lambda part: (not part.mutations, part.target)))
 
 
 def keyed_checkpoint(command: TakeTeamCheckpoint, key: str) -> TakeTeamCheckpoint:
@@ -62,13 +69,9 @@ def encode_team_command(command: TeamCommand) -> log_pb2.Command:
     check_bytes("actor", command.actor.encode(), limits.ACTOR_BYTES)
     if isinstance(command, Transact):
         check_idempotency(command.idempotency)
-        _check_count("parts", len(command.parts), limits.TEAM_AGENTS)
-        _check_count("parts", sum(bool(part.mutations) for part in command.parts), limits.TRANSACTION_PARTS)
-        _check_count("mutations", sum(len(part.mutations) for part in command.parts), limits.APPEND_MUTATIONS)
         if not command.parts or not command.parts[0].mutations:
             raise Invalid("the first part of a transaction must append a mutation", metadata={"field": "parts"})
-        _check_targets([part.target for part in command.parts], command.parts[0].target.namespace)
-        transact = _transact(command, namespace=command.parts[0].target.namespace)
+        transact = encode_transaction(command, command.parts[0].target.namespace)
         return log_pb2.Command(time_unix_ms=command.time_unix_ms, transact=transact)
     check_name("namespace", command.namespace)
     check_name("name", command.name)
@@ -78,26 +81,25 @@ def encode_team_command(command: TeamCommand) -> log_pb2.Command:
     if command.prefix:
         check_name("prefix", command.prefix)
     check_metadata("metadata", command.metadata, dict)
-    _check_count("agents", len(command.members), limits.TEAM_AGENTS)
+    check_count("agents", len(command.members), limits.TEAM_AGENTS)
     _check_targets(command.members, command.namespace)
     _check_contexts(command.contexts)
     return encode_fields(command)
 
 
-def decode_transaction(message: log_pb2.Command) -> Transact:
+def encode_transaction(command: Transact, namespace: str) -> log_pb2.Transact:
+    """Check the parts of a transaction in a namespace, and return its message. Raises as `encode_team_command`."""
+    check_count("parts", len(command.parts), limits.TEAM_AGENTS)
+    check_count("parts", sum(bool(part.mutations) for part in command.parts), limits.TRANSACTION_PARTS)
+    check_count("mutations", sum(len(part.mutations) for part in command.parts), limits.APPEND_MUTATIONS)
+    _check_targets([part.target for part in command.parts], namespace)
+    return _transact(command, namespace=namespace)
+
+
+def decode_transaction(transact: log_pb2.Transact, time_unix_ms: int) -> Transact:
     """Decode a transaction."""
-    transact = message.transact
     parts = [_decode_part(part, target=Target(transact.namespace, part.agent, part.branch)) for part in transact.parts]
-    return _decode_transact(transact, time_unix_ms=message.time_unix_ms, parts=tuple(parts))
-
-
-def _check_count(field: str, count: int, limit: int) -> None:
-    if count > limit:
-        raise Invalid(
-            f"{count} {field}, the limit is {limit}",
-            reason=Reason.TOO_LARGE,
-            metadata={"field": field, "limit": str(limit), "unit": "items"},
-        )
+    return _decode_transact(transact, time_unix_ms=time_unix_ms, parts=tuple(parts))
 
 
 def _check_targets(targets: Sequence[Target], namespace: str) -> None:
@@ -112,7 +114,7 @@ def _check_targets(targets: Sequence[Target], namespace: str) -> None:
 
 
 def _check_contexts(contexts: Sequence[ContextCursor]) -> None:
-    _check_count("contexts", len(contexts), limits.TEAM_CONTEXTS)
+    check_count("contexts", len(contexts), limits.TEAM_CONTEXTS)
     for context in contexts:
         check_name("context", context.name)
         check_bytes("cursor", context.cursor, limits.CURSOR_BYTES)

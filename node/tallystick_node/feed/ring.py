@@ -1,13 +1,15 @@
 """Ring buffer with the newest events, shared by all watchers.
 
 It has every event with a position in (`floor`, `head`], without gaps. When it reaches its limit of events or bytes, the
-oldest are dropped. An event larger than the limit is not kept.
+oldest are dropped. An event larger than the limit is not kept. A deleted checkpoint leaves an empty slot, so that no
+watch gets it afterwards.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.feed.filter import counted_bytes
 
@@ -49,6 +51,8 @@ class EventRing:
             self._slots[event.position % len(self._slots)] = event
             self._head = event.position
             self._size_bytes += counted_bytes(event)
+            if isinstance(event, CheckpointDeletedEvent) and event.taken > self._floor:
+                self._drop(event.taken)
         while self._size_bytes > self._max_bytes:
             self._drop_to(self._floor + 1)
         return True
@@ -57,7 +61,7 @@ class EventRing:
         """Yield the events after a cursor that is not before the floor. Stop iterating before the next `extend`."""
         for position in range(cursor + 1, self._head + 1):
             event = self._slots[position % len(self._slots)]
-            if event is not None:  # always true here; for the type checker
+            if event is not None:
                 yield event
 
     def _leads_to(self, events: Sequence[Event], position: int) -> bool:
@@ -67,9 +71,12 @@ class EventRing:
 
     def _drop_to(self, floor: int) -> None:
         for position in range(self._floor + 1, floor + 1):
-            slot = position % len(self._slots)
-            event = self._slots[slot]
-            if event is not None:
-                self._size_bytes -= counted_bytes(event)
-                self._slots[slot] = None
+            self._drop(position)
         self._floor = floor
+
+    def _drop(self, position: int) -> None:
+        slot = position % len(self._slots)
+        event = self._slots[slot]
+        if event is not None:
+            self._size_bytes -= counted_bytes(event)
+            self._slots[slot] = None

@@ -1,4 +1,4 @@
-"""Forks, lists and deletes branches of agents' logs.
+"""Forks, lists and deletes branches of agents' logs, and copies a log to a new agent.
 
 A checkpoint or time is resolved to a sequence number before the proposal; head is resolved when the fork is committed.
 If the point no longer exists, the command is proposed with a sequence number that no log has, so that a retry of a
@@ -14,12 +14,14 @@ from typing import Final, TypeVar
 
 from tallystick.errors import Compacted, NotFound
 from tallystick_node.core.branches import BranchCommand, DeleteBranch, Fork, ForkResult, ForkTeam
+from tallystick_node.core.copies import CopyAgent, CopyResult
 from tallystick_node.core.logs import DeleteResult
 from tallystick_node.core.names import check_name
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.branches import keyed_deletion, keyed_team, with_fork_key
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.fields import check_target
+from tallystick_node.encoding.receipts import with_key
 from tallystick_node.services.logs import WriteOptions
 from tallystick_node.services.replicated_log import (
     BARRIER_TIMEOUT_S,
@@ -41,6 +43,8 @@ from tallystick_node.storage.state.queries import (
 )
 
 OutcomeT = TypeVar("OutcomeT", ForkResult, DeleteResult)
+
+_COPIES_SINCE: Final = 3
 
 _NOWHERE: Final = 2**63 - 1
 """A sequence number that no log has."""
@@ -115,6 +119,18 @@ class BranchService:
             self._clock_ms(), write.target, expected_seq=write.expected_seq, epoch=epoch, actor=write.actor
         )
         return await self._decide(keyed_deletion(command, write.key), write.timeout_s, DeleteResult)
+
+    async def copy(self, write: WriteOptions, name: str) -> CopyResult:
+        """Copy the log `write.target` to a new agent.
+
+        Raises:
+            Refused: NotFound, AlreadyExists, Conflict, StaleOwner (a lease on the new name), QuotaExceeded, Invalid.
+            Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
+            Undecided: as `fork`.
+        """
+        await self._access.wait_version(self._version, _COPIES_SINCE, "copying an agent", write.timeout_s)
+        command = CopyAgent(self._clock_ms(), write.target, name, expected_seq=write.expected_seq, actor=write.actor)
+        return await self._access.decide(encode_command(with_key(command, write.key)), write.timeout_s, CopyResult)
 
     async def branches(self, target: Target, after: str, limit: int, read_from: ReadOptions) -> Page[Branch]:
         """Return a page of an agent's branches, by name. The branch in `target` is ignored.

@@ -143,6 +143,21 @@ class ReplicatedLog:
         if not self.is_begun:
             await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
 
+    async def wait_version(self, version: Callable[[], int], needed: int, what: str, timeout_s: float) -> None:
+        """Return if every member reads the commands of a version. This node may not have applied that news yet.
+
+        Args:
+            version: returns the newest version that every member reads.
+            what: the feature, for the error.
+
+        Raises:
+            Unavailable: `BEHIND`, a member has an older version.
+        """
+        if version() < needed:
+            await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
+        if version() < needed:
+            raise Unavailable(f"{what} works only once all nodes are upgraded to this version", reason=Reason.BEHIND)
+
     async def reach(self, position: int, timeout_s: float) -> None:
         """Wait until this node has applied a global position.
 

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from tallystick.errors import Invalid, Overloaded, Reason, Refused, Unavailable, Undecided
 from tallystick.v1 import state_pb2
 from tallystick_node.core import schemas
+from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import JsonValue, load_json
 from tallystick_node.core.logs import Append, apply_mutations, chain_mutations, next_log_record
@@ -117,9 +118,23 @@ class SchemaChecks:
         """
         return await self._decide_checked(
             [part.target for part in command.parts],
-            lambda: encode_command(self._checked_transaction(command, messages)),
+            lambda: encode_command(self._checked_transaction(command, messages, command)),
             timeout_s,
         )
+
+    async def transact_and_delete(
+        self, command: DeleteAgents, messages: Sequence[Sequence[state_pb2.Mutation]], timeout_s: float
+    ) -> Outcome:
+        """Validate the transaction of a deletion, propose both, and return the outcome. Raises as `transact`."""
+        transaction = command.transaction
+        if transaction is None:
+            return await self._decide_checked([], lambda: encode_command(command), timeout_s)
+
+        def check() -> bytes:
+            checked = self._checked_transaction(transaction, messages, command)
+            return encode_command(replace(command, transaction=checked))
+
+        return await self._decide_checked([part.target for part in transaction.parts], check, timeout_s)
 
     async def end_step(self, command: EndStep, key: str, timeout_s: float) -> Outcome:
         """Validate and propose the end of a step that changes the state; return its outcome. Raises as `transact`."""
@@ -186,9 +201,12 @@ class SchemaChecks:
                     return encoded, error
         return encoded, None
 
-    def _checked_transaction(self, command: Transact, messages: Sequence[Sequence[state_pb2.Mutation]]) -> Transact:
+    def _checked_transaction(
+        self, command: Transact, messages: Sequence[Sequence[state_pb2.Mutation]], keyed: Transact | DeleteAgents
+    ) -> Transact:
+        """Return the transaction with what it was validated against. `keyed` is the command that has its key."""
         position = self._reads.position(command.parts[0].target.namespace)
-        if not position or self._access.read_or_stop(lambda: self._reads.is_retry(command)):
+        if not position or self._access.read_or_stop(lambda: self._reads.is_retry(keyed)):
             return replace(command, schemas=position)
         parts: list[Part] = []
         for at, (part, handed_in) in enumerate(zip(command.parts, messages, strict=True)):

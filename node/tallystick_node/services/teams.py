@@ -1,14 +1,16 @@
-"""Writes to several agents in one transaction, and creates, reads and deletes team checkpoints."""
+"""Writes to and deletes several agents in one transaction, and creates, reads and deletes team checkpoints."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 from tallystick.errors import Invalid, NotFound
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits, teams
+from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents
 from tallystick_node.core.names import check_name
 from tallystick_node.core.teams import (
     DeleteTeamCheckpoint,
@@ -23,12 +25,15 @@ from tallystick_node.core.transactions import Part, Transact, TransactionResult
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.mutations import admit_mutations
+from tallystick_node.encoding.receipts import with_key
 from tallystick_node.encoding.teams import keyed_checkpoint, keyed_transaction
 from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.queries import AtSeq, StateQueries
+
+_DELETIONS_SINCE: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,19 +113,37 @@ class TeamService:
         operations = [each for part in parts for mutation in part.mutations for each in mutation.operations]
         await catch_up_for_adds(self._access, self._version, operations, timeout_s)
         check_adds(self._version(), operations)
-        version = 2 if self._version() >= 2 else 0
-        offsets = mutation_offsets([(part.target, len(part.mutations)) for part in parts], by_name=version > 0)
-        admitted = tuple(
-            [
-                _validate_part(namespace, at, part, offset)
-                for at, (part, offset) in enumerate(zip(parts, offsets, strict=True))
-            ]
-        )
-        command = keyed_transaction(Transact(self._clock_ms(), admitted, actor=actor, version=version), key)
+        command = keyed_transaction(self._transaction(namespace, parts, actor), key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
         return unwrap_outcome(
             await self._checks.transact(command, [part.mutations for part in parts], timeout_s), TransactionResult
         )
+
+    async def delete_agents(
+        self, command: DeleteAgents, parts: Sequence[RequestedPart], *, key: str, timeout_s: float
+    ) -> AgentsDeleteResult:
+        """Delete agents, atomically with the transaction of `parts`. Time and key of `command` are set here.
+
+        Raises:
+            Refused: as `transact` and `LogService.delete_agent`. QuotaExceeded: too many agents.
+            Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
+            Undecided: as `transact`.
+        """
+        await self._access.wait_version(self._version, _DELETIONS_SINCE, "deleting several agents at once", timeout_s)
+        transaction = self._transaction(command.namespace, parts, command.actor) if parts else None
+        command = with_key(replace(command, time_unix_ms=self._clock_ms(), transaction=transaction), key)
+        encode_command(command)  # refuses what does not depend on state before the schema checks
+        outcome = await self._checks.transact_and_delete(command, [part.mutations for part in parts], timeout_s)
+        return unwrap_outcome(outcome, AgentsDeleteResult)
+
+    def _transaction(self, namespace: str, parts: Sequence[RequestedPart], actor: str) -> Transact:
+        version = 2 if self._version() >= 2 else 0
+        offsets = mutation_offsets([(part.target, len(part.mutations)) for part in parts], by_name=version > 0)
+        admitted = [
+            _validate_part(namespace, at, part, offset)
+            for at, (part, offset) in enumerate(zip(parts, offsets, strict=True))
+        ]
+        return Transact(self._clock_ms(), tuple(admitted), actor=actor, version=version)
 
     async def checkpoint(self, command: TakeTeamCheckpoint, key: str, timeout_s: float) -> TeamCheckpointResult:
         """Create a checkpoint of several agents at one point in time. Time and fingerprint of `command` are set here.

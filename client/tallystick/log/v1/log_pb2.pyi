@@ -187,6 +187,9 @@ class Command(_message.Message):
     PIN_CHECKPOINT_FIELD_NUMBER: _builtins.int
     DELETE_TEAM_CHECKPOINT_FIELD_NUMBER: _builtins.int
     EXTEND_CONTEXT_SCHEMA_FIELD_NUMBER: _builtins.int
+    DELETE_AGENTS_FIELD_NUMBER: _builtins.int
+    DELETE_CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    COPY_AGENT_FIELD_NUMBER: _builtins.int
     time_unix_ms: _builtins.int
     """cluster time of the proposal"""
     @_builtins.property
@@ -251,6 +254,12 @@ class Command(_message.Message):
     def delete_team_checkpoint(self) -> Global___DeleteTeamCheckpoint: ...
     @_builtins.property
     def extend_context_schema(self) -> Global___ExtendContextSchema: ...
+    @_builtins.property
+    def delete_agents(self) -> Global___DeleteAgents: ...
+    @_builtins.property
+    def delete_checkpoints(self) -> Global___DeleteCheckpoints: ...
+    @_builtins.property
+    def copy_agent(self) -> Global___CopyAgent: ...
     def __init__(
         self,
         *,
@@ -286,12 +295,15 @@ class Command(_message.Message):
         pin_checkpoint: Global___PinCheckpoint | None = ...,
         delete_team_checkpoint: Global___DeleteTeamCheckpoint | None = ...,
         extend_context_schema: Global___ExtendContextSchema | None = ...,
+        delete_agents: Global___DeleteAgents | None = ...,
+        delete_checkpoints: Global___DeleteCheckpoints | None = ...,
+        copy_agent: Global___CopyAgent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_branch", b"delete_branch", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_branch", b"delete_branch", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -1534,12 +1546,18 @@ class CompactLog(_message.Message):
     HASH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     REMOVES_ENDED_RUNS_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    ARCHIVE_FIELD_NUMBER: _builtins.int
     below_seq: _builtins.int
     hash: _builtins.bytes
     """hash of the mutation before `below_seq`; protects a re-created log of the same name"""
     actor: _builtins.str
     removes_ended_runs: _builtins.bool
     """also remove the steps of runs that ended in these mutations; since version 2"""
+    is_complete: _builtins.bool
+    """Also remove the newest mutation, and checkpoints that idempotency keys refer to. Needs version 3."""
+    archive: _builtins.str
+    """with `is_complete`: the archive that has the mutations; refused if the policy names another"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -1550,10 +1568,12 @@ class CompactLog(_message.Message):
         hash: _builtins.bytes = ...,
         actor: _builtins.str = ...,
         removes_ended_runs: _builtins.bool = ...,
+        is_complete: _builtins.bool = ...,
+        archive: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "below_seq", b"below_seq", "hash", b"hash", "removes_ended_runs", b"removes_ended_runs", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "archive", b"archive", "below_seq", b"below_seq", "hash", b"hash", "is_complete", b"is_complete", "removes_ended_runs", b"removes_ended_runs", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1660,3 +1680,174 @@ class DeleteTeamCheckpoint(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteTeamCheckpoint: _TypeAlias = DeleteTeamCheckpoint  # noqa: Y015
+
+@_typing.final
+class DeleteAgents(_message.Message):
+    """The following commands need version 3. Their idempotency keys are stored with the cluster, not with a log.
+
+    Deletes agents of one namespace, atomically with a transaction.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENTS_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    IS_BATCH_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    actor: _builtins.str
+    is_batch: _builtins.bool
+    """delete the first agents of the only prefix, instead of refusing too many"""
+    after: _builtins.str
+    """with `is_batch`: only agents whose names sort after this one"""
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedAgent]: ...
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """agent name prefixes"""
+
+    @_builtins.property
+    def transaction(self) -> Global___Transact:
+        """without an idempotency key; its parts may all be without mutations"""
+
+    @_builtins.property
+    def idempotency(self) -> Global___Idempotency: ...
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agents: _abc.Iterable[Global___DeletedAgent] | None = ...,
+        prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        transaction: Global___Transact | None = ...,
+        idempotency: Global___Idempotency | None = ...,
+        actor: _builtins.str = ...,
+        is_batch: _builtins.bool = ...,
+        after: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "transaction", b"transaction"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agents", b"agents", "idempotency", b"idempotency", "is_batch", b"is_batch", "namespace", b"namespace", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteAgents: _TypeAlias = DeleteAgents  # noqa: Y015
+
+@_typing.final
+class DeletedAgent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    MISSING_OK_FIELD_NUMBER: _builtins.int
+    agent: _builtins.str
+    expected_seq: _builtins.int
+    epoch: _builtins.int
+    missing_ok: _builtins.bool
+    def __init__(
+        self,
+        *,
+        agent: _builtins.str = ...,
+        expected_seq: _builtins.int | None = ...,
+        epoch: _builtins.int = ...,
+        missing_ok: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "epoch", b"epoch", "expected_seq", b"expected_seq", "missing_ok", b"missing_ok"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
+    _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
+
+Global___DeletedAgent: _TypeAlias = DeletedAgent  # noqa: Y015
+
+@_typing.final
+class DeleteCheckpoints(_message.Message):
+    """Deletes checkpoints that were taken in one log, all or none."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MISSING_OK_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    missing_ok: _builtins.bool
+    expected_seq: _builtins.int
+    epoch: _builtins.int
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """sorted and unique"""
+
+    @_builtins.property
+    def idempotency(self) -> Global___Idempotency: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        missing_ok: _builtins.bool = ...,
+        idempotency: Global___Idempotency | None = ...,
+        expected_seq: _builtins.int | None = ...,
+        epoch: _builtins.int = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "missing_ok", b"missing_ok", "names", b"names", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
+    _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
+
+Global___DeleteCheckpoints: _TypeAlias = DeleteCheckpoints  # noqa: Y015
+
+@_typing.final
+class CopyAgent(_message.Message):
+    """Creates an agent in the same namespace from the retained history of a log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """name of the new agent"""
+    expected_seq: _builtins.int
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target:
+        """the source"""
+
+    @_builtins.property
+    def idempotency(self) -> Global___Idempotency: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        name: _builtins.str = ...,
+        idempotency: Global___Idempotency | None = ...,
+        expected_seq: _builtins.int | None = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "name", b"name", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
+    _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
+
+Global___CopyAgent: _TypeAlias = CopyAgent  # noqa: Y015

@@ -11,7 +11,7 @@ from typing import Final
 
 from tallystick.errors import Compacted, NotFound, Reason
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.retention_types import RetentionPolicy, RetentionRecord
+from tallystick_node.core.retention_types import Hold, RetentionPolicy, RetentionRecord
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.log_file import ArchivePart
@@ -54,12 +54,30 @@ class LogReader:
         """Return a page of a namespace's logs, by agent and branch."""
         return self._access.read_or_stop(lambda: self._reads.log_lists.logs(namespace, prefix, after, limit))
 
+    def bounds(self, target: Target) -> tuple[LogRecord, int]:
+        """Return the record of a log, and the seq after which it has mutations of its own.
+
+        Raises:
+            NotFound: it does not exist.
+        """
+        log = self._access.read_or_stop(lambda: self._reads.log(target))
+        anchor = self._access.read_or_stop(lambda: self._reads.retention.anchor(log))
+        return log, anchor.point.seq if anchor is not None else log.fork_seq
+
+    def oldest_seq(self, log: LogRecord) -> int:
+        """Return the seq from which on a log is complete, with what it shares with its ancestors."""
+        return self._access.read_or_stop(lambda: self._reads.retention.oldest_seq(log))
+
+    def holds(self, target: Target) -> list[Hold]:
+        """Return what blocks the removal of a log's mutations, lowest seq first."""
+        return self._access.read_or_stop(lambda: self._reads.retention.holds(target))
+
     async def plan_log(self, log: LogRecord, policy: RetentionPolicy, now_ms: int | None) -> Plan:
         """Return which mutations of a log to remove. `now_ms` is the time for ages; None removes nothing by age."""
         known = await self._read_facts(log, policy, now_ms)
         if wanted_seq(policy, known) == known.anchor_seq:
             return plan(policy, known, ())
-        return plan(policy, known, self._access.read_or_stop(lambda: self._reads.retention.holds(log.target)))
+        return plan(policy, known, self.holds(log.target))
 
     async def size_bytes(self, log: LogRecord, after_seq: int, upto_seq: int) -> int:
         """Return the total size of the mutations after `after_seq`, up to `upto_seq`."""

@@ -1,4 +1,4 @@
-"""Sets and reads retention policies, pins checkpoints and compacts logs.
+"""Sets and reads retention policies, pins and deletes checkpoints, and compacts logs.
 
 Compaction is called after the removed history was archived. The state machine checks again that nothing needs the
 history.
@@ -7,8 +7,10 @@ history.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
+from tallystick_node.core.checkpoint_deletions import CheckpointsDeleteResult, DeleteCheckpoints
 from tallystick_node.core.logs import CheckpointEvent
 from tallystick_node.core.names import check_name
 from tallystick_node.core.retention_types import (
@@ -24,10 +26,12 @@ from tallystick_node.core.retention_types import (
 )
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.encoding.receipts import with_key
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.retention import RetentionQueries
 
 _ENDED_RUNS_SINCE: Final = 2
+_REMOVAL_ON_REQUEST_SINCE: Final = 3
 
 
 class RetentionService:
@@ -95,6 +99,43 @@ class RetentionService:
             self._clock_ms(), target, below_seq, hash_, actor, removes_ended_runs=self._version() >= _ENDED_RUNS_SINCE
         )
         return await self._access.decide(encode_command(command), timeout_s, CompactResult)
+
+    async def wait_may_remove(self, what: str, timeout_s: float) -> None:
+        """Raise `Unavailable` (`BEHIND`) unless every member can delete checkpoints and compact a log completely."""
+        await self._access.wait_version(self._version, _REMOVAL_ON_REQUEST_SINCE, what, timeout_s)
+
+    async def compact_completely(
+        self, target: Target, last_seq: int, hash_: bytes, *, archive: str, actor: str, timeout_s: float
+    ) -> CompactResult:
+        """Remove mutations up to `last_seq` as `compact` does, and all that only retries need. See `wait_may_remove`.
+
+        Raises as `compact`, and `Conflict` if the policy names another archive than `archive`.
+        """
+        command = CompactLog(
+            self._clock_ms(),
+            target,
+            last_seq + 1,
+            hash_,
+            actor,
+            removes_ended_runs=True,
+            is_complete=True,
+            archive=archive,
+        )
+        return await self._access.decide(encode_command(command), timeout_s, CompactResult)
+
+    async def delete_checkpoints(
+        self, command: DeleteCheckpoints, key: str, timeout_s: float
+    ) -> CheckpointsDeleteResult:
+        """Delete checkpoints of a log, all or none. Time and key of `command` are set here.
+
+        Raises:
+            Refused: NotFound (agent, branch, checkpoint), Conflict, StaleOwner, Invalid.
+            Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
+            Undecided: the deletion may have been committed; retry with the same key.
+        """
+        await self.wait_may_remove("deleting checkpoints", timeout_s)
+        command = replace(command, time_unix_ms=self._clock_ms(), names=tuple(sorted(set(command.names))))
+        return await self._access.decide(encode_command(with_key(command, key)), timeout_s, CheckpointsDeleteResult)
 
     def anchor(self, log: LogRecord) -> Anchor | None:
         """Return the newest removed mutation of a log as this node has applied it, or None if nothing was removed."""

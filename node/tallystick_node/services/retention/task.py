@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
 from tallystick_node.core.retention_types import CompactResult, RetentionPolicy
@@ -37,6 +37,8 @@ DECIDE_TIMEOUT_S: Final = 5.0
 """Timeout for committing the removal of one part."""
 
 _PAGE: Final = 200
+
+T = TypeVar("T")
 
 
 class Time(Protocol):
@@ -139,6 +141,7 @@ class RetentionTask:
         self._every_s = every_s
         self._actor = actor
         self._one_at_a_time = asyncio.Lock()
+        self._alone: asyncio.Task[object] | None = None
         self._asked: dict[tuple[str, str], _Asked] = {}
         self._failures: dict[str, tuple[int, str]] = {}
         """By archive name: the Raft term of the last failure, and its reason."""
@@ -161,6 +164,20 @@ class RetentionTask:
         finally:
             for asked in self._asked.values():
                 asked.task.cancel()
+            if self._alone is not None:
+                self._alone.cancel()
+
+    async def alone(self, work: Callable[[], Coroutine[None, None, T]]) -> T:
+        """Run work that writes to archives, while nothing else does.
+
+        Once it has started it continues without its caller, so that a slow archive does not fail every attempt.
+        """
+        await self._one_at_a_time.acquire()
+        task = asyncio.create_task(work())
+        self._alone = task
+        task.add_done_callback(lambda _: self._one_at_a_time.release())
+        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
+        return await asyncio.shield(task)
 
     async def _run(self) -> None:
         while True:

@@ -25,9 +25,9 @@ _DELETIONS: Final = (
 )
 _LEASES: Final = "SELECT 1 FROM leases WHERE namespace = ? AND agent >= ? AND agent < ? AND position > ? LIMIT 1"
 _CHECKPOINTS: Final = "SELECT 1 FROM checkpoints WHERE log = ? AND position > ? AND position <= ? LIMIT 1"
-_PINS: Final = (
+_PINS_AND_DELETIONS: Final = (
     "SELECT 1 FROM retention_events AS r JOIN events AS e ON e.position = r.position"
-    " WHERE r.log = ? AND r.position > ? AND r.position <= ? AND e.kind = 12 LIMIT 1"
+    " WHERE r.log = ? AND r.position > ? AND r.position <= ? AND e.kind IN (12, 18) LIMIT 1"
 )
 _OF_NAMESPACE: Final = (
     "SELECT 1 FROM contexts WHERE namespace = ? AND position > ? LIMIT 1",
@@ -66,7 +66,7 @@ def may_have_events(sql: SqliteConnection, namespace: str, agent: str | None, pr
         return True
     if any(gap.after < fork_position <= gap.upto for *_, fork_position in active):
         return True
-    if any(sql.row(_PINS, (log[0], *gap)) is not None for log in logs):
+    if any(sql.row(_PINS_AND_DELETIONS, (log[0], *gap)) is not None for log in logs):
         return True
     if any(sql.row(_CHECKPOINTS, (log[0], *gap)) is not None for log in active):
         return True

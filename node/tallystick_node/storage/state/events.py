@@ -11,6 +11,7 @@ from typing import Final
 
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
 from tallystick_node.core.leases import LeaseEvent
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
@@ -24,7 +25,12 @@ from tallystick_node.encoding.mutations import mutations_before
 from tallystick_node.storage.checksums import check_event
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of
+from tallystick_node.storage.state.rows.checkpoints import (
+    CHECKPOINT_SELECT,
+    checkpoint_deleted_of,
+    checkpoint_of,
+    checkpoint_remains_of,
+)
 from tallystick_node.storage.state.rows.contexts import context_decided_of, writers_allocated_of
 from tallystick_node.storage.state.rows.leases import lease_decided_of
 from tallystick_node.storage.state.rows.payloads import payload_decided_of, payloads_collected_of
@@ -34,6 +40,8 @@ from tallystick_node.storage.state.rows.teams import team_checkpoint_deleted_of,
 from tallystick_node.storage.state.sql_schema import (
     BRANCH_DELETED,
     CHECKPOINT,
+    CHECKPOINT_DELETED,
+    CHECKPOINT_REMAINS,
     COMPACTED,
     CONTEXT,
     DELETION,
@@ -106,6 +114,10 @@ def event_of(sql: SqliteConnection, row: Row) -> Event:
         return log_compacted_of(position, target, seq, time_unix_ms, actor, hash_, body)
     if kind == PINNED:
         return checkpoint_pinned_of(position, target, seq, time_unix_ms, actor, body)
+    if kind == CHECKPOINT_DELETED:
+        return checkpoint_deleted_of(position, target, seq, time_unix_ms, actor, body)
+    if kind == CHECKPOINT_REMAINS:
+        return checkpoint_remains_of(position, target, seq, time_unix_ms, actor, hash_, body)
     if kind == RETENTION:
         return retention_set_of(position, time_unix_ms, actor, body)
     if kind == SCHEMA:
@@ -119,7 +131,7 @@ def event_of(sql: SqliteConnection, row: Row) -> Event:
 
 
 def find_event(sql: SqliteConnection, position: int) -> Event | None:
-    """Return the event at a global position, or the remains of a removed mutation, or None.
+    """Return the event at a global position, or the remains of a removed mutation or checkpoint, or None.
 
     Raises:
         DatabaseDamagedError: the row does not match its checksum.
@@ -174,7 +186,7 @@ def event_bytes(event: Event) -> int:
             return len(event.metadata) + len(event.pending_calls) + len(event.observed)
         case DeletedEvent() | ForkedEvent() | BranchDeletedEvent() | LeaseEvent() | ContextEvent():
             return 0
-        case WriterIdsEvent() | TeamCheckpointEvent() | TeamCheckpointDeletedEvent():
+        case WriterIdsEvent() | TeamCheckpointEvent() | TeamCheckpointDeletedEvent() | CheckpointDeletedEvent():
             return 0
         case (
             PayloadEvent()

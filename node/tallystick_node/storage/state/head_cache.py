@@ -2,7 +2,8 @@
 
 - A cached value is valid if the newest event of the log is a mutation of its own. Otherwise a read queries the
   database.
-- Only retention changes these values in another way. The cache is cleared then, and after a failed transaction.
+- Only retention and the deletion of checkpoints change these values in another way. The cache is cleared then, and
+  after a failed transaction.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
 from tallystick.errors import Overloaded
+from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import Append, Checkpoint
 from tallystick_node.core.state_machine import Command
@@ -40,6 +41,8 @@ def changed_logs(command: Command) -> tuple[Target, ...]:
             return (command.target,)
         case Transact():
             return tuple(part.target for part in command.parts if part.mutations)
+        case DeleteAgents(transaction=Transact() as transaction):
+            return changed_logs(transaction)
         case TakeTeamCheckpoint():
             return command.members
         case _:

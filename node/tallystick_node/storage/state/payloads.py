@@ -161,6 +161,12 @@ class SqlPayloadTables:
     def remove_references(self, log_number: int) -> Mapping[bytes, int]:
         return self._remove_references(_OF_LOG, (log_number,))
 
+    def remove_references_at(self, log_number: int, seq: int, staying: Collection[bytes]) -> Mapping[bytes, int]:
+        rows = self._sql.rows(f"{_COUNTED} WHERE log = ? AND seq = ? GROUP BY payload", (log_number, seq))
+        gone = {payload: (log_number, seq, position) for position, payload, _ in rows if payload not in staying}
+        self._sql.execute_many("DELETE FROM payload_refs WHERE log = ? AND seq = ? AND payload = ?", gone.values())
+        return dict.fromkeys(gone, 1)
+
     def remove_references_below(self, log_number: int, seq: int, staying: Collection[int]) -> Mapping[bytes, int]:
         return self._remove_references(_BELOW, (log_number, seq, orjson.dumps(sorted(staying)).decode()))
 

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -192,12 +192,18 @@ class SqlRetentionTables:
     def compact(self, log: LogRecord, anchor: Anchor) -> int:
         self._host.flush()
         self.save_anchor(log, anchor)
-        self._drop_states(log, anchor.point.seq)
+        self.drop_states(log, anchor.point.seq)
+        if anchor.point.seq == log.seq:
+            self._host.save_record(log)  # drops the cached position of the newest mutation, which is removed
         gone = compact(self._sql, log, anchor)
+        self.replace_newest_checkpoints(log, gone)
+        return len(gone)
+
+    def replace_newest_checkpoints(self, log: LogRecord, gone: Collection[str]) -> None:
+        """Correct the records of an agent's logs that name one of these removed checkpoints as their newest."""
         for each in self._of_agent(log) if gone else ():
             if each.checkpoint in gone:
                 self._name_newest(each)
-        return len(gone)
 
     def save_anchor(self, log: LogRecord, anchor: Anchor) -> None:
         self._host.heads.clear()
@@ -235,12 +241,12 @@ class SqlRetentionTables:
         self._sql.execute("INSERT INTO retention_events VALUES (?, ?, ?)", (*row, row_sum(*row)))
         self._host.add_retention_event(log.number, event)
 
-    def _drop_states(self, log: LogRecord, below: int) -> None:
-        """Delete retained states before a sequence number that nothing refers to any more."""
+    def drop_states(self, log: LogRecord, below: int) -> Sequence[int]:
         kept = self._sql.rows("SELECT seq FROM kept_states WHERE log = ? AND seq < ?", (log.number, below))
         named = set(self.named(log, (0, below)))
         needless = [(log.number, int(row[0])) for row in kept if row[0] not in named]
         self._sql.execute_many("DELETE FROM kept_states WHERE log = ? AND seq = ?", needless)
+        return [seq for _, seq in needless]
 
     def _name_newest(self, log: LogRecord) -> None:
         """Set the newest checkpoint in the record of a log, after others were removed."""

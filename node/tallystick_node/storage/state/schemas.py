@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from tallystick.errors import Refused
 from tallystick_node.core import checks, limits, schemas
+from tallystick_node.core.agent_deletions import DeleteAgents, receipt_name
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.schemas import SchemaRecord, StateSchema, Subject, SubjectKind
 from tallystick_node.core.tables import Tables
@@ -260,8 +261,10 @@ class SchemaQueries:
         log = self._tables.log(target)
         return log is not None and log.next_key != 0 and self._tables.remembered(log.number, key) is not None
 
-    def is_retry(self, command: Transact) -> bool:
+    def is_retry(self, command: Transact | DeleteAgents) -> bool:
         """Return whether a transaction is a retry, or uses the key of another one."""
+        if isinstance(command, DeleteAgents):
+            return command.idempotency is not None and self._tables.receipts.find(receipt_name(command)) is not None
         try:
             return find_first_attempt(self._tables, command) is not None
         except Refused:

@@ -38,8 +38,8 @@ class SnapshotPositions(NamedTuple):
 
 
 def marks_of_branch(log: LogRecord) -> SnapshotPositions:
-    """Return the positions for a new branch: its first snapshot is due after as much growth as in any log."""
-    cost = _MUTATION_COST * log.seq
+    """Return the positions for a new branch or copy: its next snapshot is due after as much growth as in any log."""
+    cost = log.log_bytes + _MUTATION_COST * log.seq
     return SnapshotPositions(log.seq, cost, log.seq, cost)
 
 

@@ -54,6 +54,10 @@ COMPACTED: Final = 11
 """The oldest mutations of a log were removed."""
 PINNED: Final = 12
 """A checkpoint was pinned or unpinned."""
+CHECKPOINT_DELETED: Final = 18
+"""A checkpoint was deleted. Since version 3 of the cluster, like the next kind."""
+CHECKPOINT_REMAINS: Final = 19
+"""Only in `remains`: a removed checkpoint that an idempotency key refers to, without its content."""
 RETENTION: Final = 14
 """The retention policy of a namespace was set."""
 SCHEMA: Final = 13

@@ -25,10 +25,13 @@ from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedK
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, key_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
+from tallystick_node.storage.state.agent_deletions import SqlAgentDeletionTables
 from tallystick_node.storage.state.ancestry import ancestry, checkpoint_named
 from tallystick_node.storage.state.branches import SqlBranchTables
 from tallystick_node.storage.state.causality import SqlObservationTables
+from tallystick_node.storage.state.checkpoint_deletions import SqlCheckpointDeletionTables
 from tallystick_node.storage.state.contexts import SqlContextTables
+from tallystick_node.storage.state.copies import SqlCopyTables
 from tallystick_node.storage.state.events import find_event
 from tallystick_node.storage.state.head_cache import Heads
 from tallystick_node.storage.state.keys_in_use import KeysInUse
@@ -39,6 +42,7 @@ from tallystick_node.storage.state.merges import SqlMergeTables
 from tallystick_node.storage.state.meta import load_meta
 from tallystick_node.storage.state.payloads import SqlPayloadTables
 from tallystick_node.storage.state.rebuild import RebuiltState, check_end, rebuild, rebuild_short
+from tallystick_node.storage.state.receipts import SqlReceiptTables
 from tallystick_node.storage.state.retention import SqlRetentionTables
 from tallystick_node.storage.state.rows.branches import BRANCH_INSERT, branch_row, forked_body
 from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_INSERT, encode_checkpoint
@@ -116,6 +120,10 @@ class SqlTables:
         self.schemas = SqlRegistryTables(sql, self.flush)
         self.branches = SqlBranchTables(sql, self.flush, self._head_position)
         self.retention = SqlRetentionTables(sql, self, self.steps, self.merges)
+        self.receipts = SqlReceiptTables(sql)
+        self.agent_deletions = SqlAgentDeletionTables(sql, self.flush)
+        self.checkpoint_deletions = SqlCheckpointDeletionTables(sql, self)
+        self.copies = SqlCopyTables(sql, self)
         self.replayed = 0
         self.position = 0
         self.last_log = 0
@@ -229,18 +237,25 @@ class SqlTables:
         self._logs[log.target] = stored
 
     def save_record(self, log: LogRecord) -> None:
-        """Change the record of a log that has no new mutation."""
-        before = self._stored(log.target) or _NOT_STORED
-        stored = before._replace(record=log)
+        """Change the record of a log that has no new mutation. The position of its newest one is looked up again."""
+        self._save(StoredLog(log, (self._stored(log.target) or _NOT_STORED).marks))
+
+    def add_log(self, log: LogRecord, marks: SnapshotPositions) -> None:
+        """Create a log whose state is not in memory."""
+        self._save(StoredLog(log, marks))
+        self.last_log = log.number
+        self.agents += log.target.branch == MAIN
+
+    def _save(self, stored: StoredLog) -> None:
         self._hot.put_record(stored)
-        self._logs[log.target] = stored
+        self._logs[stored.record.target] = stored
 
     def add_retention_event(self, log_number: int, event: CompactedEvent | PinnedEvent) -> None:
         """Add an event of a log at the next position."""
         if isinstance(event, CompactedEvent):
-            self._add_event(log_number, COMPACTED, event, event.hash, compacted_body(event))
+            self.add_log_event(log_number, COMPACTED, event, event.hash, compacted_body(event))
         else:
-            self._add_event(log_number, PINNED, event, NO_HASH, pinned_body(event))
+            self.add_log_event(log_number, PINNED, event, NO_HASH, pinned_body(event))
 
     def add_mutations(self, log_number: int, events: Sequence[MutationEvent]) -> None:
         names = checksum_names(events[0].actor, *events[0].target)
@@ -258,7 +273,7 @@ class SqlTables:
 
     def add_checkpoint(self, log_number: int, event: CheckpointEvent) -> None:
         body, row = encode_checkpoint(log_number, event)
-        self._add_event(log_number, CHECKPOINT, event, event.hash, body)
+        self.add_log_event(log_number, CHECKPOINT, event, event.hash, body)
         self._sql.execute(CHECKPOINT_INSERT, row)
 
     def has_checkpoint(self, log: LogRecord, name: str) -> bool:
@@ -310,11 +325,8 @@ class SqlTables:
 
     def add_branch(self, log: LogRecord, event: ForkedEvent) -> None:
         self._sql.execute(BRANCH_INSERT, branch_row(log))
-        stored = StoredLog(log, marks_of_branch(log))
-        self._hot.put_record(stored)
-        self._logs[log.target] = stored
-        self._add_event(log.number, FORK, event, event.hash, forked_body(event))
-        self.last_log = log.number
+        self.add_log(log, marks_of_branch(log))
+        self.add_log_event(log.number, FORK, event, event.hash, forked_body(event))
 
     def delete_branch(self, log: LogRecord, event: BranchDeletedEvent, idempotency: Idempotency | None) -> None:
         self.flush()
@@ -396,9 +408,10 @@ class SqlTables:
             "INSERT INTO deletions VALUES (?, ?, ?, ?, ?, ?, ?)",
             _summed((event.position, *event.target, key, fingerprint)),
         )
-        self._add_event(log.number, kind, event, NO_HASH)
+        self.add_log_event(log.number, kind, event, NO_HASH)
 
-    def _add_event(self, log_number: int, kind: int, event: AgentEvent, hash_: bytes, body: bytes = b"") -> None:
+    def add_log_event(self, log_number: int, kind: int, event: AgentEvent, hash_: bytes, body: bytes = b"") -> None:
+        """Add the row of a log's event at the next position."""
         names = checksum_names(event.actor, *event.target)
         position, seq, time_unix_ms = event.position, event.seq, event.time_unix_ms
         total = event_sum(position, log_number, kind, seq, time_unix_ms, hash_, body, names)

@@ -57,11 +57,11 @@ _UNPAIRED_RETENTION_VERIFY: Final = {
     " JOIN anchors AS a ON a.log = c.log AND a.seq > c.seq LEFT JOIN kept_states AS k ON k.log = c.log"
     " AND k.seq = c.seq AND k.digest = c.state_digest WHERE k.seq IS NULL",
     "the event of a compaction or a pin": "SELECT 1 FROM events AS e LEFT JOIN retention_events AS r"
-    " ON r.position = e.position AND r.log = e.log WHERE e.kind IN (11, 12) AND r.position IS NULL",
+    " ON r.position = e.position AND r.log = e.log WHERE e.kind IN (11, 12, 18) AND r.position IS NULL",
     "a row of retention_events": "SELECT 1 FROM retention_events AS r LEFT JOIN events AS e ON e.position = r.position"
     " WHERE e.kind IS NULL",
     "an idempotency key": "SELECT 1 FROM keys AS k LEFT JOIN events AS e ON e.position = k.position"
-    " LEFT JOIN remains AS r ON r.position = k.position WHERE e.kind IS NULL AND r.kind IS NULL",
+    " LEFT JOIN remains AS r ON r.position = k.position WHERE k.log > 0 AND e.kind IS NULL AND r.kind IS NULL",
     "the agents of a team checkpoint": "SELECT 1 FROM cut_points AS p LEFT JOIN team_checkpoints AS t"
     " ON t.position = p.position WHERE t.name IS NULL",
     "a mutation before the start of its log": "SELECT 1 FROM anchors AS a JOIN events AS e ON e.kind = 1"
@@ -161,6 +161,7 @@ def _check_logs(sql: SqliteConnection) -> None:
             log = log_of(sql, row).record
             main_logs += log.target.branch == "main"
             head = sql.row("SELECT hash FROM events WHERE kind = 1 AND log = ? AND seq = ?", (log.number, log.seq))
+            head = head or sql.row("SELECT hash FROM anchors WHERE log = ? AND seq = ?", (log.number, log.seq))
             if log.seq > log.fork_seq and head != (log.hash,):
                 raise DatabaseDamagedError(sql.path, f"log {log.number}: its record does not match its last mutation")
     if main_logs != load_meta(sql).agents:

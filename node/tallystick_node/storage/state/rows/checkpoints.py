@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+import orjson
+
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.logs import CheckpointEvent
 from tallystick_node.core.types import Target
 from tallystick_node.storage.checksums import Column, check_sum, row_sum
@@ -45,3 +48,29 @@ def encode_checkpoint(log_number: int, event: CheckpointEvent) -> tuple[bytes, R
 def checkpoint_more(time_unix_ms: Column, actor: Column, hash_: Column, observed: Column) -> tuple[Column, ...]:
     """Return the columns of its event that a checkpoint's checksum covers. Older versions wrote no `observed`."""
     return (time_unix_ms, actor, hash_, observed) if observed else (time_unix_ms, actor, hash_)
+
+
+def checkpoint_deleted_body(event: CheckpointDeletedEvent) -> bytes:
+    """Encode the fields of an event that have no column in `events`."""
+    return orjson.dumps([event.name, event.taken])
+
+
+def checkpoint_deleted_of(
+    position: int, target: Target, seq: int, time_unix_ms: int, actor: str, body: bytes
+) -> CheckpointDeletedEvent:
+    """Decode an event; the caller has verified the checksum of its row."""
+    name, taken = orjson.loads(body)
+    return CheckpointDeletedEvent(position, target, seq, time_unix_ms, actor, name, taken)
+
+
+def checkpoint_remains_body(event: CheckpointEvent) -> bytes:
+    """Encode what stays of a removed checkpoint besides the columns of `remains`."""
+    return orjson.dumps([event.name, event.step])
+
+
+def checkpoint_remains_of(
+    position: int, target: Target, seq: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
+) -> CheckpointEvent:
+    """Decode what stays of a removed checkpoint; the caller has verified the checksum of its row."""
+    name, step = orjson.loads(body)
+    return CheckpointEvent(position, target, seq, time_unix_ms, actor, hash_, name, step, b"", b"", b"")

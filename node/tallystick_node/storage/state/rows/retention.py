@@ -3,7 +3,8 @@
 - `kept_states` has the states that are retained permanently: those of anchors, pinned checkpoints and team checkpoints.
   The states in `snapshots` only make reads faster.
 - `remains` has rows of `events` of removed mutations. They are complete if the mutation ended a step, and without
-  content if only an idempotency key refers to them.
+  content if only an idempotency key refers to them. The same holds for deleted checkpoints.
+- `retention_events` lists the events of compactions, pins and deleted checkpoints by log.
 """
 
 from __future__ import annotations

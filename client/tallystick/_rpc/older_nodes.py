@@ -1,0 +1,20 @@
+"""Errors of methods that older nodes do not have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tallystick.errors import Invalid, Reason, Unavailable
+
+
+@contextmanager
+def needs_upgraded_nodes(what: str) -> Iterator[None]:
+    """Report a node without the method as an upgraded node reports such a member: as `Unavailable` (`BEHIND`)."""
+    try:
+        yield
+    except Invalid as error:
+        if error.metadata.get("grpc_status") != "UNIMPLEMENTED":
+            raise
+        message = f"{what} works only once all nodes are upgraded to the version of this client"
+        raise Unavailable(message, reason=Reason.BEHIND) from error

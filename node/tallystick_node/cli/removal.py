@@ -1,0 +1,115 @@
+"""`tallystick agent delete-checkpoint | compact | delete-team`: remove parts of a history, or many agents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import click
+
+from tallystick_node.cli.branches import branch_option
+from tallystick_node.cli.confirm import YES, confirm
+from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.output import pluralize, size, write_json
+from tallystick_node.cli.printable import printable
+
+
+@click.command("delete-checkpoint")
+@AGENT
+@click.argument("checkpoints", metavar="CHECKPOINT...", nargs=-1, required=True)
+@click.option("--missing-ok", is_flag=True, help="Skip names without a checkpoint.")
+@YES
+@branch_option
+@connection_options
+def delete_checkpoint(
+    connection: Connection, name: str, checkpoints: tuple[str, ...], missing_ok: bool, yes: bool, branch: str
+) -> None:
+    """Delete checkpoints with their metadata, all or none. The mutations stay until `agent compact`."""
+    if not yes:
+        confirm(f"{pluralize(len(set(checkpoints)), 'checkpoint')} of agent {name}")
+    asyncio.run(delete_checkpoints(connection, name, branch, checkpoints, missing_ok=missing_ok))
+
+
+async def delete_checkpoints(
+    connection: Connection, name: str, branch: str, checkpoints: Sequence[str], *, missing_ok: bool
+) -> None:
+    """Delete checkpoints, and print their number."""
+    async with connection.open() as client:
+        count = await client.agent(name, branch=branch).delete_checkpoints(checkpoints, missing_ok=missing_ok)
+    if connection.as_json:
+        write_json({"agent": name, "branch": branch, "deleted": count})
+    else:
+        click.echo(printable(f"deleted {pluralize(count, 'checkpoint')} of {name}"))
+
+
+@click.command()
+@AGENT
+@click.option(
+    "--before",
+    type=click.IntRange(0),
+    metavar="SEQ",
+    help="Seq of the oldest state to keep.  [default: the end of the log]",
+)
+@YES
+@branch_option
+@connection_options
+def compact(connection: Connection, name: str, before: int | None, yes: bool, branch: str) -> None:
+    """Remove an agent's old mutations and checkpoints now. Its state and pinned checkpoints stay.
+
+    If the retention policy names an archive, the history is written there first.
+    """
+    if not yes:
+        confirm(f"the history of agent {name}" + (f" before seq {before}" if before is not None else ""))
+    asyncio.run(compact_log(connection, name, branch, before))
+
+
+async def compact_log(connection: Connection, name: str, branch: str, before: int | None) -> None:
+    """Compact a log, and print what was removed and what blocks more."""
+    async with connection.open() as client:
+        done = await client.agent(name, branch=branch).compact(before=before)
+    if connection.as_json:
+        write_json(
+            {
+                "agent": name,
+                "branch": branch,
+                "oldest_seq": done.oldest_seq,
+                "mutations": done.mutations,
+                "size_bytes": done.size_bytes,
+                "checkpoints": done.checkpoints,
+                "archived_to": done.archived_to or None,
+                "held": [{"hold": each.hold.value, "seq": each.seq, "detail": each.detail} for each in done.held],
+                "revision": str(done.revision),
+            }
+        )
+        return
+    removed = f"{pluralize(done.mutations, 'mutation')} ({size(done.size_bytes)})"
+    removed += f" and {pluralize(done.checkpoints, 'checkpoint')}"
+    click.echo(printable(f"{name}: removed {removed}; the history begins at seq {done.oldest_seq}"))
+    if done.archived_to:
+        click.echo(printable(f"archived to {done.archived_to}"))
+    for each in done.held:
+        click.echo(printable(f"{each.hold.value} {each.detail} needs the mutations from seq {each.seq} on"))
+
+
+@click.command("delete-team")
+@click.option("--prefix", default="", help="Agent name prefix.")
+@click.option("--all", "all_agents", is_flag=True, help="All agents of the namespace, instead of a prefix.")
+@YES
+@connection_options
+def delete_team(connection: Connection, prefix: str, all_agents: bool, yes: bool) -> None:
+    """Delete all agents with a name prefix. Up to 1,000 go at once, more in batches."""
+    if bool(prefix) == all_agents:
+        raise click.UsageError("use either --prefix or --all")
+    if not yes:
+        confirm(f"all agents whose names start with {prefix}" if prefix else "all agents of the namespace")
+    asyncio.run(delete_agents(connection, prefix))
+
+
+async def delete_agents(connection: Connection, prefix: str) -> None:
+    """Delete the agents with a name prefix, which may be empty, and print their number."""
+    async with connection.open() as client:
+        count = await client.team(prefix).delete(all_agents=not prefix)
+    if connection.as_json:
+        write_json({"prefix": prefix, "deleted": count})
+    else:
+        click.echo(f"deleted {pluralize(count, 'agent')}")

@@ -1,0 +1,41 @@
+"""Queries for the deletion of several agents in SQLite. `logs.py` removes their rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from tallystick_node.core.types import MAIN, LogRecord
+from tallystick_node.storage.checksums import check_sum
+from tallystick_node.storage.pages import AFTER_ANY_NAME
+from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+
+
+class SqlAgentDeletionTables:
+    """SQLite implementation of `tallystick_node.core.agent_deletions.AgentDeletionTables`.
+
+    Args:
+        flush: writes buffered rows to the database.
+    """
+
+    def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
+        self._sql = sql
+        self._flush = flush
+
+    def matching(self, namespace: str, prefix: str, after: str, skipped: str, limit: int) -> Sequence[LogRecord]:
+        self._flush()
+        skipped_end = skipped + AFTER_ANY_NAME if skipped else ""
+        rows = self._sql.rows(
+            f"{LOG_SELECT} WHERE namespace = ? AND agent >= ? AND agent < ? AND agent <> ?"
+            " AND NOT (agent >= ? AND agent < ?) AND branch = ? ORDER BY agent LIMIT ?",
+            (namespace, max(prefix, after), prefix + AFTER_ANY_NAME, after, skipped, skipped_end, MAIN, limit),
+        )
+        return [log_of(self._sql, row).record for row in rows]
+
+    def deleted(self, after_position: int, upto: int) -> Sequence[str]:
+        rows = self._sql.rows(
+            "SELECT * FROM deletions WHERE position > ? AND position <= ? ORDER BY position", (after_position, upto)
+        )
+        for *columns, stored in rows:
+            check_sum(self._sql.path, f"the deletion at position {columns[0]}", stored, *columns)
+        return [agent for _, _, agent, *_ in rows]
