@@ -56,6 +56,17 @@ def test_one_connection_serves_loops_in_turn_and_at_once_and_threads(address, co
         asyncio.run(connection.call(count))
 
 
+def test_a_loop_for_each_call_does_not_connect_each_time(address, count):
+    connection = Connection(address)
+
+    async def loop_of_the_client(client):
+        await count(client)
+        return asyncio.get_running_loop()
+
+    assert len({asyncio.run(connection.call(loop_of_the_client)) for _ in range(5)}) == 2
+    connection.close()
+
+
 async def test_the_first_loop_needs_no_thread(address, count):
     before, connection = client_threads(), Connection(address)
     assert await connection.call(count) == 1

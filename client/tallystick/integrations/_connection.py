@@ -116,9 +116,12 @@ class Connection:
         self._thread().close(close_all)
 
     def _take(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Give the asyncio client to this loop, unless another one that still exists has it."""
+        """Give the asyncio client to this loop, if it is the first one, or if there is no other client to use.
+
+        Some frameworks make a loop for each call. The client on the thread serves them without connecting each time.
+        """
         with self._lock:
-            if self._loop is None or self._loop.is_closed():
+            if self._loop is None or (self._on_thread is None and self._loop.is_closed()):
                 self._loop = loop
             return self._loop is loop
 
