@@ -5,7 +5,9 @@ Importing this module patches pysyncobj for the entire process, since it has no 
 
 from __future__ import annotations
 
+import _socket
 import logging
+import socket
 import zlib
 from collections.abc import Callable
 from typing import Final, NoReturn
@@ -21,6 +23,9 @@ if VERSION != PINNED_VERSION:
         f"pysyncobj {PINNED_VERSION} is required, but {VERSION} is installed: this version of "
         "Tallystick depends on its internals"
     )
+
+# pysyncobj replaces this function on every system by one that works only on Windows, which breaks other libraries.
+socket.inet_ntop = _socket.inet_ntop
 
 
 class _NoPoller:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import pickletools
 import re
+import socket
 from pathlib import Path
 
 import pysyncobj.pickle as engine_pickle
@@ -141,3 +142,7 @@ def test_a_message_of_no_entries_is_not_an_entry() -> None:
     member.receive("b", append(1, (1, 0), commit_index=1))
     member.settle()
     assert member.log() == [(1, 0)]
+
+
+def test_the_library_leaves_the_socket_module_as_it_was():
+    assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
