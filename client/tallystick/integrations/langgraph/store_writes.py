@@ -1,0 +1,130 @@
+"""The writes of a store: puts and deletions, refreshes of a time to live, and sweeps."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeVar
+
+from langgraph.store.base import PutOp
+
+from tallystick import ops
+from tallystick._client import Client
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, TallystickError
+from tallystick.integrations._values import pack_all
+from tallystick.integrations.langgraph.store_reads import heads
+from tallystick.integrations.langgraph.store_records import Expiry, name_of, now_us, put_operations
+from tallystick.teams.values import Transacted
+
+T = TypeVar("T")
+
+ATOMIC_WRITES: Final = 100
+"""Items that one batch writes or deletes atomically. A batch with more is written in parts of this size, in order."""
+KEPT_WRITES: Final = 16
+"""After this many puts and refreshes of an item, its older values are removed."""
+TTL_MAX_MINUTES: Final = 1000 * 365 * 24 * 60
+"""The longest time to live."""
+
+_SWEPT_AT_ONCE: Final = ATOMIC_WRITES // 2  # each item has a claim
+_VALUES_BYTES: Final = 1536 * 1024  # of the 2 MiB of a command; more goes to payloads
+_US_PER_MINUTE: Final = 60_000_000
+_CHANGED: Final = (Reason.SEQ_CONFLICT, Reason.AGENT_NOT_FOUND, Reason.PATH_NOT_FOUND, Reason.INVALID_OPERATION)
+
+
+async def write(client: Client, prefix: str, puts: Iterable[PutOp]) -> None:
+    """Write and delete items. Of several writes to one item the last counts."""
+    parts = _parts(list({name_of(prefix, op.namespace, op.key): op for op in puts}.items()), ATOMIC_WRITES)
+    # All values first, so that nothing is written if one is not JSON.
+    packed = [await pack_all(client, _contents(op for _, op in part), total_bytes=_VALUES_BYTES) for part in parts]
+    time_us = now_us()
+    for part, contents in zip(parts, map(iter, packed), strict=True):
+        async with client.transaction() as team:
+            for name, op in part:
+                if op.value is None:
+                    team.delete_prefix(name)  # with the claims of sweeps
+                else:
+                    ttl_us = None if op.ttl is None else round(op.ttl * _US_PER_MINUTE)
+                    team.agent(name).append(*put_operations(next(contents), next(contents), time_us, ttl_us))
+        await _compact(client, team.result)
+
+
+async def refresh(client: Client, expiries: Sequence[Expiry]) -> None:
+    """Let the times to live begin again, but not of items that were written or deleted since they were read."""
+
+    async def move(part: Sequence[Expiry]) -> None:
+        async with client.transaction() as team:
+            for each in part:
+                team.agent(each.name).append(*each.moved_to(now_us() + each.ttl_us))
+        await _compact(client, team.result)
+
+    for part in _parts(expiries, ATOMIC_WRITES):
+        await _for_unchanged(move, part)
+
+
+async def sweep(client: Client, prefix: str) -> int:
+    """Delete the items that have expired, and return their number."""
+    time_us, deleted = now_us(), 0
+    expired: list[Expiry] = []
+    async with contextlib.aclosing(heads(client, prefix)) as listed:
+        async for head in listed:
+            if head.expiry is not None and head.is_expired(time_us):
+                expired.append(head.expiry)
+            if len(expired) == _SWEPT_AT_ONCE:
+                deleted += await _delete_expired(client, expired)
+                expired = []
+    return deleted + await _delete_expired(client, expired)
+
+
+async def _delete_expired(client: Client, expired: Sequence[Expiry]) -> int:
+    """Delete items, unless they were written or refreshed since they were read.
+
+    A deletion can only require a seq, and an item that was deleted and put again may have the same one. So a first
+    transaction checks the version and creates a claim, which each deletion of the item removes. The second requires it.
+    """
+
+    async def claim(part: Sequence[Expiry]) -> None:
+        async with client.transaction() as team:
+            for each in part:
+                team.agent(each.name, expected_seq=each.seq).append(*each.moved_to(each.expires_us))
+                team.agent(each.claim).append(ops.set("/claimed", value=True))
+
+    async def delete(part: Sequence[Expiry]) -> None:
+        async with client.transaction() as team:
+            for each in part:
+                team.agent(each.name, expected_seq=each.seq + 1).delete()
+                team.agent(each.claim).delete()
+                team.delete_prefix(each.name + "/")  # claims of earlier versions
+
+    return len(await _for_unchanged(delete, await _for_unchanged(claim, expired)))
+
+
+async def _for_unchanged(
+    transact: Callable[[Sequence[Expiry]], Awaitable[None]], items: Sequence[Expiry]
+) -> list[Expiry]:
+    """Run a transaction for all items; if one has changed, for each half. Return those for which it succeeded."""
+    if not items:
+        return []
+    try:
+        await transact(items)
+    except (Conflict, Invalid, NotFound) as error:
+        if error.reason not in _CHANGED:
+            raise
+        halves = _parts(items, (len(items) + 1) // 2) if len(items) > 1 else []
+        return [each for half in halves for each in await _for_unchanged(transact, half)]
+    return list(items)
+
+
+async def _compact(client: Client, done: Transacted) -> None:
+    for part in done.parts:
+        if part.seq and part.seq % KEPT_WRITES == 0:
+            with contextlib.suppress(TallystickError):  # the write has succeeded, and a later one compacts again
+                await client.agent(part.agent).compact()
+
+
+def _contents(puts: Iterable[PutOp]) -> list[object]:
+    """Return the id and the value of each item that is written."""
+    return [each for op in puts if op.value is not None for each in ([list(op.namespace), op.key], dict(op.value))]
+
+
+def _parts(items: Sequence[T], size: int) -> list[Sequence[T]]:
+    return [items[start : start + size] for start in range(0, len(items), size)]
