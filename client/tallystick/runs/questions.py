@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
@@ -18,7 +18,7 @@ from tallystick._agent_list import list_agents
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.listings import QUESTIONS
-from tallystick._model.log import Consistency, Revision
+from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._watch import current_revision, watch
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
@@ -71,9 +71,9 @@ class Questions:
             )
         if len(question.id) > ID_CHARS:
             raise Invalid(f"the id of a question has at most {ID_CHARS} characters", reason=Reason.INVALID_NAME)
-        log = self._agent(_log_name(question.agent, question.id))
+        log = self._agent(question_log(question.agent, question.id))
         with suppress(Conflict):
-            await log.append(ops.set(f"/{_QUESTION}", question.to_json()), expected_seq=0)
+            await log.append(asking(question), expected_seq=0)
             return
         stored, _ = await self._read(log, question.id)
         if not stored.is_same(question):
@@ -90,7 +90,7 @@ class Questions:
             TimeoutError: there is none yet.
             NotFound: the question was withdrawn.
         """
-        log = self._agent(_log_name(agent, question_id))
+        log = self._agent(question_log(agent, question_id))
         state, revision = await self._state(log, question_id)
         async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
             while _ANSWER not in state:
@@ -178,10 +178,10 @@ class Questions:
     async def _read(self, log: Agent, question_id: str) -> tuple[Question, bool]:
         """Return a question, and whether it is answered."""
         state, _ = await self._state(log, question_id)
-        stored = state.get(_QUESTION)
-        if not isinstance(stored, dict):
+        question = stored_question(state)
+        if question is None:
             raise _not_found(question_id)
-        return Question.from_json(stored), _ANSWER in state
+        return question, _ANSWER in state
 
     async def _state(self, log: Agent, question_id: str) -> tuple[dict[str, JSON], Revision]:
         try:
@@ -209,8 +209,20 @@ def prefix_of_questions(agent: str | None) -> str:
     return QUESTIONS if agent is None else f"{QUESTIONS}{digest_of(agent)}/"
 
 
-def _log_name(agent: str, question_id: str) -> str:
+def question_log(agent: str, question_id: str) -> str:
+    """Return the name of a question's log. Deleting it ends the question."""
     return prefix_of_questions(agent) + question_id
+
+
+def asking(question: Question) -> Operation:
+    """Return the first operation of a question's log."""
+    return ops.set(f"/{_QUESTION}", question.to_json())
+
+
+def stored_question(state: Mapping[str, JSON]) -> Question | None:
+    """Return the question in the state of its log, or None."""
+    stored = state.get(_QUESTION)
+    return Question.from_json(stored) if isinstance(stored, dict) else None
 
 
 def _id_in(log_name: str) -> str:

@@ -3,6 +3,9 @@
 from tallystick.integrations._versions import requires
 
 with requires("langgraph", {"langgraph": ("1.2.0", "1.3.4"), "langgraph-checkpoint": ("4.1.0", "4.4.1")}):
-    pass
+    from tallystick.integrations.langgraph.effects import aonce, once
+    from tallystick.integrations.langgraph.moving import acopy_threads, copy_threads
+    from tallystick.integrations.langgraph.saver import TallystickSaver
+    from tallystick.integrations.langgraph.store import TallystickStore
 
-__all__: list[str] = []
+__all__ = ["TallystickSaver", "TallystickStore", "acopy_threads", "aonce", "copy_threads", "once"]

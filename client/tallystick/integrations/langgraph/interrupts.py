@@ -1,0 +1,205 @@
+"""Store the writes of a task, and with them its interrupts as questions to people.
+
+An interrupt of a subgraph is raised again by the task that called it, so only the graph itself asks. Its state lists
+the questions, and they end in the command that finishes their task or stores the next checkpoint.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from langgraph.checkpoint.base import WRITES_IDX_MAP, PendingWrite
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.types import INTERRUPT, RESUME
+from langgraph.types import Command, Interrupt
+from pydantic_core import to_jsonable_python
+
+from tallystick import ops
+from tallystick._client import Client
+from tallystick._model.json import JSON, decode, encode
+from tallystick._model.log import MAIN, Consistency, Operation
+from tallystick._model.names import quote
+from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
+from tallystick.integrations.langgraph import checkpoints, reading, values, writes
+from tallystick.integrations.langgraph.names import Place
+from tallystick.integrations.langgraph.state import Cache, read_state
+from tallystick.integrations.langgraph.writes import TaskWrites
+from tallystick.runs.question import QUESTION_BYTES, Question, schema_of
+from tallystick.runs.questions import ID_CHARS, asking, question_log, stored_question
+
+HIDDEN: Final = "(encrypted: read it with the graph's get_state)"
+"""The text of questions if checkpoints are encrypted."""
+
+_NO_OUTPUT: Final = frozenset({*WRITES_IDX_MAP, "__error_source_node__"})
+_PART_BYTES: Final = QUESTION_BYTES // 2 - 1024
+_SHOWN_CHARS: Final = 2000
+_AT_ONCE: Final = 4
+"""Questions in one command; they may be large."""
+
+
+def waiting(pending: Iterable[PendingWrite]) -> dict[str, list[Interrupt]]:
+    """Return the interrupts of the tasks that have not finished, by task."""
+    found: dict[str, list[Interrupt]] = {}
+    finished = set()
+    for task_id, channel, value in pending:
+        if channel == INTERRUPT:
+            raised = value if isinstance(value, list | tuple) else [value]
+            found[task_id] = [each for each in raised if isinstance(each, Interrupt)]
+        elif channel not in _NO_OUTPUT:
+            finished.add(task_id)
+    return {task_id: raised for task_id, raised in found.items() if task_id not in finished}
+
+
+def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt) -> Question:
+    """Return the question for an interrupt. Without a schema that nodes can check, any JSON is an answer."""
+    schema: JSON = {}
+    with suppress(Invalid):
+        schema = schema_of(getattr(interrupt, "response_schema", None) or {})
+    return Question(
+        id=quote(interrupt.id, max_chars=ID_CHARS),
+        agent=place.graph_agent,
+        branch=MAIN,
+        run="",
+        value=HIDDEN if isinstance(serde, EncryptedSerializer) else _shown(interrupt.value),
+        response_schema=schema if len(encode(schema)) <= _PART_BYTES else {},
+        asked_unix_ms=time.time_ns() // 1_000_000,
+    )
+
+
+def _shown(value: object) -> JSON:
+    """Return a value as JSON, or else the start of its text."""
+    with suppress(Invalid, ValueError):
+        text = encode(to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: type(other).__name__))
+        if len(text) <= _PART_BYTES and b'"$payload"' not in text:
+            return decode(text)
+    return repr(value)[:_SHOWN_CHARS]
+
+
+async def put_writes(
+    client: Client, cache: Cache, place: Place, call: TaskWrites, questions: Sequence[Question], answers: int
+) -> None:
+    """Store the writes of a task that has these questions now, after a number of answers."""
+    groups = await writes.groups_of(client, call)
+    for group in groups:
+        if group["channels"] == [RESUME]:
+            group["answers"] = answers
+    operations = [writes.adding(call.checkpoint_id, group) for group in groups]
+    if questions and answers and answers != await _stored_answers(client, place, call):
+        # Some versions of LangGraph give all interrupts of a task one id. An answer must not count for the next.
+        await _end(client, place, [question.id for question in questions])
+    try:
+        await _store(client, cache, place, call, operations, questions)
+    except QuotaExceeded as error:
+        if error.reason is not Reason.STATE_QUOTA:
+            raise
+        await _store(client, cache, place, call, [*operations, writes.only_in_log(call.checkpoint_id)], questions)
+
+
+async def _store(
+    client: Client,
+    cache: Cache,
+    place: Place,
+    call: TaskWrites,
+    operations: list[Operation],
+    questions: Sequence[Question],
+) -> None:
+    known = cache.get(place.agent)
+    asked = {} if known is None else known.asked.get(quote(call.checkpoint_id), {}).copy()
+    has_moved_on = any(channel == INTERRUPT or channel not in _NO_OUTPUT for channel, _ in call.writes)
+    ended = {id_ for id_, task_id in asked.items() if task_id == call.task_id and has_moved_on}
+    ended -= {question.id for question in questions}
+    if questions and not place.ns:
+        await _ask_all(client, cache, place, call.checkpoint_id, {call.task_id: questions}, operations, ended)
+    else:
+        await checkpoints.append(client, place, operations, ended)
+
+
+async def wait(
+    client: Client, cache: Cache, serde: SerializerProtocol, place: Place, timeout_s: float | None
+) -> Command[Any] | None:
+    """Wait for the answers to the interrupts of a thread, and return the command with them; None if it has none."""
+    agent, answers = client.agent(place.agent), {}
+    for interrupt_id, asked in (await ask_open(client, cache, serde, place)).items():
+        schema = cast("Mapping[str, JSON]", asked.response_schema)
+        answers[interrupt_id] = await agent.ask(asked.value, id=asked.id, response_schema=schema, timeout_s=timeout_s)
+    return Command(resume=answers) if answers else None
+
+
+async def ask_open(client: Client, cache: Cache, serde: SerializerProtocol, place: Place) -> dict[str, Question]:
+    """Ask for the open interrupts of a thread, unless that was done. Return the questions by their interrupts."""
+    found = await reading.get(client, cache, place.agent, "")
+    if found is None:
+        return {}
+    with values.refusing_blocked_types():
+        raised = waiting(
+            (task_id, channel, values.load(serde, blob) if channel == INTERRUPT else None)
+            for task_id, channel, blob in found.writes
+        )
+    questions = {each.id: question_of(serde, place, each) for part in raised.values() for each in part}
+    by_task = {task_id: [questions[each.id] for each in part] for task_id, part in raised.items()}
+    await _ask_all(client, cache, place, found.id, by_task)
+    return questions
+
+
+async def _ask_all(
+    client: Client,
+    cache: Cache,
+    place: Place,
+    checkpoint_id: str,
+    by_task: Mapping[str, Sequence[Question]],
+    operations: Sequence[Operation] = (),
+    ended: Iterable[str] = (),
+) -> None:
+    """Ask the questions that are not asked yet, with some operations, and end others.
+
+    Raises:
+        Conflict: other writers kept changing the questions.
+    """
+    key = quote(checkpoint_id)
+    pairs = [(task_id, question) for task_id, questions in by_task.items() for question in questions]
+    for start in range(0, len(pairs), _AT_ONCE):
+        part = pairs[start : start + _AT_ONCE]
+        noted = [ops.add(f"/asked/{key}/{question.id}", task_id) for task_id, question in part]
+        await _ask(client, place, {question.id: question for _, question in part}, [*operations, *noted], ended)
+        operations, ended = (), ()
+        if (known := cache.get(place.agent)) is not None:
+            known.asked[key] = {question.id: task_id for task_id, question in part} | known.asked.get(key, {})
+
+
+async def _ask(
+    client: Client, place: Place, new: dict[str, Question], operations: list[Operation], ended: Iterable[str]
+) -> None:
+    for _ in range(checkpoints.ATTEMPTS):
+        with suppress(Conflict):
+            async with client.transaction() as team:
+                team.agent(place.agent).append(*operations)
+                for question in new.values():
+                    team.agent(question_log(place.agent, question.id), expected_seq=0).append(asking(question))
+                for question_id in ended:
+                    team.agent(question_log(place.agent, question_id)).delete(missing_ok=True)
+            return
+        for question in list(new.values()):
+            state, _ = await read_state(client, question_log(place.agent, question.id))
+            if (stored := stored_question(state)) is not None and stored.is_same(question):
+                del new[question.id]
+            elif stored is not None:
+                await _end(client, place, [question.id])
+    raise Conflict(f"other writers keep changing the questions of agent {place.agent!r}")
+
+
+async def _stored_answers(client: Client, place: Place, call: TaskWrites) -> Any:
+    path = writes.special_path(call.checkpoint_id, call.task_id, RESUME) + "/answers"
+    try:
+        return (await client.agent(place.agent).read(path=path, consistency=Consistency.LINEARIZABLE)).state
+    except NotFound:
+        return 0
+
+
+async def _end(client: Client, place: Place, question_ids: Iterable[str]) -> None:
+    async with client.transaction() as team:
+        for question_id in question_ids:
+            team.agent(question_log(place.graph_agent, question_id)).delete(missing_ok=True)

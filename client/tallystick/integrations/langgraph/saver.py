@@ -1,0 +1,390 @@
+"""The checkpointer. Values are serialized and loaded in the caller's thread; the rest runs with the client."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeAlias
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    DeltaChannelHistory,
+    get_checkpoint_metadata,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.checkpoint.serde.types import RESUME
+from langgraph.types import Command
+
+from tallystick._client import Client
+from tallystick.errors import Invalid
+from tallystick.integrations._connection import Connected, Connection, Store, Work
+from tallystick.integrations.langgraph import checkpoints, interrupts, reading, refusals, removal, values
+from tallystick.integrations.langgraph.configs import FORK, checkpoint_id_of, config_of, rule_of
+from tallystick.integrations.langgraph.listing import Listing
+from tallystick.integrations.langgraph.names import PREFIX, Names, Place
+from tallystick.integrations.langgraph.reading import Found
+from tallystick.integrations.langgraph.state import Cache
+from tallystick.integrations.langgraph.writes import TaskWrites, Write
+
+_Deltas: TypeAlias = tuple[dict[str, values.Value], list[Write]]
+
+
+class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
+    """A LangGraph checkpointer, for async and blocking graphs.
+
+    Of two runs that write one thread at the same time, one raises `tallystick.Conflict`. Every method may raise
+    `Unavailable` or `Undecided` if no majority of the nodes answers.
+
+    Example:
+        graph = builder.compile(checkpointer=TallystickSaver("./agents"))
+
+    Args:
+        store: a folder, addresses of nodes, or a client.
+        namespace: the namespace of Tallystick.
+        prefix: begins the names of its agents; at most 40 characters, the last one `/`.
+        allowed_types: classes that may be created when a checkpoint is loaded, or pairs of a module and a name.
+            Messages, and common types of Python such as dates, are always allowed.
+        serde: another serializer, with its own rules for loading.
+        questions: whether `tallystick questions` lists interrupts.
+    """
+
+    def __init__(
+        self,
+        store: Store = None,
+        *,
+        namespace: str | None = None,
+        prefix: str = PREFIX,
+        allowed_types: Iterable[type | tuple[str, str]] = (),
+        serde: SerializerProtocol | None = None,
+        questions: bool = True,
+    ) -> None:
+        super().__init__(serde=serde or JsonPlusSerializer(allowed_msgpack_modules=None))
+        if allowed := [each if isinstance(each, tuple) else (each.__module__, each.__name__) for each in allowed_types]:
+            self.serde = self.with_allowlist(allowed).serde
+        self._names = Names(prefix)
+        self._asks = questions
+        self._cache = Cache()
+        self._connection = Connection(store, namespace=namespace)
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Return the checkpoint that the config names, or else the newest one; None if there is none.
+
+        Raises:
+            Invalid: it has objects of a class that is not in `allowed_types`.
+        """
+        place = self._place(config)
+        return self._loaded(place, config, self._connection.run(self._get(place, config)))
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Do the same as `get_tuple`."""
+        place = self._place(config)
+        return self._loaded(place, config, await self._connection.call(self._get(place, config)))
+
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,  # noqa: A002 - LangGraph's name
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        """Yield checkpoints, newest first: of all threads or namespaces, unless the config names one.
+
+        Args:
+            filter: only those whose metadata has these values.
+            before: only those with a lower id than this one.
+        """
+        listing = self._listing(config, filter, before, limit)
+        while (page := self._connection.run(listing.next_page)) is not None:
+            for place, found in page:
+                yield self._tuple(place, found)
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,  # noqa: A002 - LangGraph's name
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        """Do the same as `list`."""
+        listing = self._listing(config, filter, before, limit)
+        while (page := await self._connection.call(listing.next_page)) is not None:
+            for place, found in page:
+                yield self._tuple(place, found)
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Store a checkpoint as the child of the one in the config, and return its config.
+
+        Raises:
+            Conflict: the parent is not the newest checkpoint, and `get_tuple` did not load it as an older one.
+        """
+        with refusals.recording():
+            return self._connection.run(self._put(config, checkpoint, metadata, new_versions))
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Do the same as `put`."""
+        with refusals.recording():
+            return await self._connection.call(self._put(config, checkpoint, metadata, new_versions))
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Store the writes of a task. Their checkpoint need not be stored yet."""
+        if writes:
+            self._connection.run(self._put_writes(config, writes, task_id, task_path))
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Do the same as `put_writes`."""
+        if writes:
+            await self._connection.call(self._put_writes(config, writes, task_id, task_path))
+
+    def get_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """Return, for each channel, its last snapshot among the ancestors of a checkpoint, and the writes since.
+
+        Raises:
+            Compacted: a retention policy has removed some of them.
+        """
+        return self._histories(channels, self._connection.run(self._deltas(config, channels))) if channels else {}
+
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """Do the same as `get_delta_channel_history`."""
+        return (
+            self._histories(channels, await self._connection.call(self._deltas(config, channels))) if channels else {}
+        )
+
+    def delete_thread(self, thread_id: str) -> None:
+        """Delete a thread with its subgraphs, questions and results of effects."""
+        self._connection.run(self._prune([thread_id], "delete"))
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        """Do the same as `delete_thread`."""
+        await self._connection.call(self._prune([thread_id], "delete"))
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Remove old checkpoints of threads, with their data.
+
+        Args:
+            strategy: `"keep_latest"` keeps the newest one of each namespace, and the ancestors from which its delta
+                channels are rebuilt; `"delete"` deletes the threads.
+
+        Raises:
+            Conflict: a run kept writing to a thread.
+        """
+        self._connection.run(self._prune(thread_ids, strategy))
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Do the same as `prune`."""
+        await self._connection.call(self._prune(thread_ids, strategy))
+
+    def delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Remove the checkpoints whose metadata has one of these as `run_id`, with their data.
+
+        Raises:
+            Invalid: a delta channel of the newest remaining checkpoint of a thread needs one of them.
+            Conflict: a run kept writing to a thread.
+        """
+        self._connection.run(self._delete_runs(run_ids))
+
+    async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Do the same as `delete_for_runs`."""
+        await self._connection.call(self._delete_runs(run_ids))
+
+    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Copy a thread with its history. The copy of a thread that does not exist is empty.
+
+        Raises:
+            AlreadyExists: the target exists.
+        """
+        self._connection.run(self._copy(source_thread_id, target_thread_id))
+
+    async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Do the same as `copy_thread`."""
+        await self._connection.call(self._copy(source_thread_id, target_thread_id))
+
+    def wait_for_answers(self, config: RunnableConfig, *, timeout_s: float | None = None) -> Command[Any] | None:
+        """Wait until all interrupts of a thread are answered, and return the command that resumes it.
+
+        Any client answers: `Client.answer`, or `tallystick answer ID VALUE`.
+
+        Example:
+            while command := saver.wait_for_answers(config):
+                graph.invoke(command, config)
+
+        Args:
+            timeout_s: how long to wait for each answer; the questions stay open. With 0, only look.
+
+        Returns:
+            None if the thread is not interrupted.
+
+        Raises:
+            TimeoutError: an answer is missing.
+            NotFound: a question has ended: the thread was resumed otherwise or deleted, or the question was withdrawn.
+        """
+        return self._connection.run(self._answers(config, timeout_s))
+
+    async def await_for_answers(self, config: RunnableConfig, *, timeout_s: float | None = None) -> Command[Any] | None:
+        """Do the same as `wait_for_answers`."""
+        return await self._connection.call(self._answers(config, timeout_s))
+
+    def get_next_version(self, current: str | int | float | None, channel: None) -> str | int | float:  # noqa: ARG002
+        """Return the next version of a channel, in the form of LangGraph's savers, so that threads can be moved."""
+        if isinstance(current, int | float):
+            return current + 1
+        return f"{int((current or '0').partition('.')[0]) + 1:032}.{random.getrandbits(32):08x}"
+
+    def _place(self, config: RunnableConfig) -> Place:
+        configurable = config["configurable"]
+        return self._names.place(configurable["thread_id"], configurable.get("checkpoint_ns") or "")
+
+    def _get(self, place: Place, config: RunnableConfig) -> Work[Found | None]:
+        if not place.ns:
+            refusals.begin_run()
+        return lambda client: reading.get(client, self._cache, place.agent, checkpoint_id_of(config))
+
+    def _loaded(self, place: Place, config: RunnableConfig, found: Found | None) -> CheckpointTuple | None:
+        if found is None:
+            return None
+        loaded = self._tuple(place, found)
+        for name, channel in found.channels.items():
+            if channel.value.is_list and not channel.value.fingerprints:
+                keys = values.fingerprints(self.serde, loaded.checkpoint["channel_values"][name])
+                channel.value = replace(channel.value, fingerprints=keys)
+        if found.id != found.newest or FORK in config["configurable"]:
+            return loaded._replace(config=config_of(place, found.id, newest=found.newest))
+        return loaded
+
+    def _tuple(self, place: Place, found: Found) -> CheckpointTuple:
+        serde = self.serde
+        with values.refusing_blocked_types():
+            checkpoint, metadata = (values.load(serde, blob) for blob in found.record)
+            channels = {name: values.load_channel(serde, channel.value) for name, channel in found.channels.items()}
+            pending = [(task_id, channel, values.load(serde, blob)) for task_id, channel, blob in found.writes]
+        checkpoint["channel_values"] = channels
+        parent = config_of(place, found.parent) if found.parent else None
+        return CheckpointTuple(config_of(place, found.id), checkpoint, metadata, parent, pending)
+
+    def _listing(
+        self,
+        config: RunnableConfig | None,
+        metadata: Mapping[str, Any] | None,
+        before: RunnableConfig | None,
+        limit: int | None,
+    ) -> Listing:
+        configurable = (config or {}).get("configurable", {})
+        search = reading.Search(self.serde, checkpoint_id_of(config), checkpoint_id_of(before), metadata or {}, limit)
+        thread_id, ns = configurable.get("thread_id"), configurable.get("checkpoint_ns")
+        return Listing(self._names, self._cache, thread_id, ns, search)
+
+    def _put(
+        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, changed: ChannelVersions
+    ) -> Work[RunnableConfig]:
+        place, parent, serde = self._place(config), checkpoint_id_of(config), self.serde
+        known = self._cache.get(place.agent)
+        old = {} if known is None else {name: channel.value for name, channel in known.channels.items()}
+        # The versions of a copy are those of its original, not of its parent.
+        follows = known is not None and known.id == parent and metadata.get("source") != "fork"
+        unchanged = checkpoint["channel_versions"].keys() - changed.keys() & old.keys() if follows else ()
+        channels = {
+            name: old[name] if name in unchanged else values.dump_channel(serde, value, old.get(name))
+            for name, value in checkpoint["channel_values"].items()
+        }
+        complete = get_checkpoint_metadata(config, metadata)
+        record = [values.dump(serde, {**checkpoint, "channel_values": {}}), values.dump(serde, complete)]
+        serialized = checkpoints.Serialized(checkpoint["id"], parent, record, channels, complete.get("run_id"))
+        rule = rule_of(config, metadata)
+
+        async def work(client: Client) -> RunnableConfig:
+            await checkpoints.put(client, self._cache, place, serialized, rule)
+            return config_of(place, serialized.id)
+
+        return work
+
+    def _put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
+    ) -> Work[None]:
+        place, pairs = self._place(config), [*writes]
+        blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
+        call = TaskWrites(checkpoint_id_of(config), task_id, task_path, blobs)
+        raised = interrupts.waiting((task_id, *pair) for pair in pairs).get(task_id, ()) if self._asks else ()
+        questions = [interrupts.question_of(self.serde, place, each) for each in raised]
+        answers = max((len(value) for name, value in pairs if name == RESUME and isinstance(value, list)), default=0)
+        return lambda client: interrupts.put_writes(client, self._cache, place, call, questions, answers)
+
+    def _deltas(self, config: RunnableConfig, channels: Sequence[str]) -> Work[_Deltas]:
+        agent = self._place(config).agent
+        return lambda client: reading.delta_history(client, agent, checkpoint_id_of(config), channels)
+
+    def _histories(self, channels: Sequence[str], deltas: _Deltas) -> dict[str, DeltaChannelHistory]:
+        seeds, found = deltas
+        histories: dict[str, DeltaChannelHistory] = {name: {"writes": []} for name in channels}
+        with values.refusing_blocked_types():
+            for name, seed in seeds.items():
+                histories[name]["seed"] = values.load_channel(self.serde, seed)
+            for task_id, name, blob in found:
+                histories[name]["writes"].append((task_id, name, values.load(self.serde, blob)))
+        return histories
+
+    def _prune(self, thread_ids: Sequence[str], strategy: str) -> Work[None]:
+        if strategy not in ("keep_latest", "delete"):
+            raise Invalid(
+                f"the strategy is 'keep_latest' or 'delete', not {strategy!r}", metadata={"field": "strategy"}
+            )
+        ids = _ids("thread_ids", thread_ids)
+
+        async def work(client: Client) -> None:
+            for thread_id in ids:
+                if strategy == "delete":
+                    await removal.delete_thread(client, self._names, thread_id)
+                else:
+                    await removal.prune(client, self._names, self.serde, thread_id)
+                self._cache.drop_prefix(self._names.thread(thread_id))
+
+        return work
+
+    def _delete_runs(self, run_ids: Sequence[str]) -> Work[None]:
+        ids = set(_ids("run_ids", run_ids))
+        return lambda client: removal.delete_runs(client, self._names, self.serde, ids)
+
+    def _copy(self, source_id: str, target_id: str) -> Work[None]:
+        async def work(client: Client) -> None:
+            await removal.copy_thread(client, self._names, str(source_id), str(target_id))
+            if self._asks:
+                await interrupts.ask_open(client, self._cache, self.serde, self._names.place(target_id))
+
+        return work
+
+    def _answers(self, config: RunnableConfig, timeout_s: float | None) -> Work[Command[Any] | None]:
+        place = self._names.place(config["configurable"]["thread_id"])
+        return lambda client: interrupts.wait(client, self._cache, self.serde, place, timeout_s)
+
+
+def _ids(field: str, given: Sequence[str]) -> Sequence[str]:
+    if isinstance(given, str):
+        raise Invalid(f"{field} is a list of ids, not one id", metadata={"field": field})
+    return [str(each) for each in given]

@@ -1,0 +1,149 @@
+"""The state of an agent with checkpoints, and the cache of such states.
+
+The state is the newest checkpoint. Older ones are earlier states, which `history.py` finds in the log. They are not
+checkpoints of Tallystick, since nodes hash the whole state for each of those.
+
+| member | content |
+|---|---|
+| `thread`, `ns` | the ids, which may be cut in the agent's name |
+| `token` | one random key. Each new checkpoint replaces it, and is refused if it is another one than its writer saw |
+| `checkpoint` | `id`, `parent`, `channels` (pairs of a name and "is a list"), `record` (blobs of the rest) |
+| `values` | a list of items for each channel (`items.py`) |
+| `writes` | pending writes by checkpoint, until a later one is stored (`writes.py`) |
+| `asked` | by checkpoint, the ids of questions with the task that asks (`interrupts.py`) |
+| `runs` | a few digits of the hash of each run id, to find the threads that may have a run |
+| `cut` | `seq` where the history begins since checkpoints were removed, and the agent that has `older` ones |
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias, cast
+
+from tallystick._client import Client
+from tallystick._model.log import Consistency
+from tallystick._model.names import quote
+from tallystick.errors import NotFound
+from tallystick.integrations.langgraph.items import Block, Item, blobs_of, fetch, json_bytes
+from tallystick.integrations.langgraph.names import digest
+from tallystick.integrations.langgraph.values import Value
+
+CACHE_BYTES: Final = 64 * 1024 * 1024
+"""Serialized values that a saver keeps in memory, with their fingerprints."""
+
+NO_TOKEN: Final = "none"  # noqa: S105 - not a secret
+
+_ENTRY_BYTES: Final = 4096
+"""Counted for each entry of the cache in addition, which limits their number."""
+
+State: TypeAlias = dict[str, Any]
+
+
+@dataclass(slots=True)
+class Channel:
+    """The value of a channel, the items that hold it, and their size in the state."""
+
+    value: Value
+    items: list[Item]
+    size_bytes: int
+
+
+@dataclass(slots=True)
+class Newest:
+    """The part of a state that is needed to store the next checkpoint. The defaults are those of a new agent.
+
+    Attributes:
+        written: ids of checkpoints for which the state may have writes.
+    """
+
+    id: str = ""
+    token: str = NO_TOKEN
+    channels: dict[str, Channel] = field(default_factory=dict)
+    written: frozenset[str] = frozenset()
+    asked: dict[str, dict[str, str]] = field(default_factory=dict)
+
+    def blocks(self) -> dict[str, Block]:
+        """Return its payloads by their ids."""
+        lists = (channel.items for channel in self.channels.values())
+        return {item.ref.id: item for items in lists for item in items if type(item) is Block}
+
+
+class Cache:
+    """The states that were last read or written, by agent. An outdated one costs a refused write and a read."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._kept: OrderedDict[str, tuple[Newest, int]] = OrderedDict()
+        self._size_bytes = 0
+
+    def __deepcopy__(self, memo: object) -> Cache:
+        return self
+
+    def get(self, agent: str) -> Newest | None:
+        """Return the state of an agent, if it is kept."""
+        kept = self._kept.get(agent)
+        return None if kept is None else kept[0]
+
+    def keep(self, agent: str, newest: Newest) -> None:
+        """Keep a state, and drop those that were used longest ago. The last one stays, whatever its size."""
+        size_bytes = _ENTRY_BYTES + 2 * sum(sum(map(len, each.value.blobs)) for each in newest.channels.values())
+        with self._lock:
+            self._drop(agent)
+            self._kept[agent] = (newest, size_bytes)
+            self._size_bytes += size_bytes
+            while self._size_bytes > CACHE_BYTES and len(self._kept) > 1:
+                self._drop(next(iter(self._kept)))
+
+    def drop(self, agent: str) -> None:
+        """Drop the state of an agent."""
+        with self._lock:
+            self._drop(agent)
+
+    def drop_prefix(self, prefix: str) -> None:
+        """Drop the states of the agents with a prefix."""
+        with self._lock:
+            for agent in [agent for agent in self._kept if agent.startswith(prefix)]:
+                self._drop(agent)
+
+    def _drop(self, agent: str) -> None:
+        self._size_bytes -= self._kept.pop(agent, (None, 0))[1]
+
+
+async def read_state(client: Client, agent: str, seq: int | None = None) -> tuple[State, int]:
+    """Return the newest state or an earlier one, and its seq; an empty one and 0 if there is none."""
+    try:
+        snapshot = await client.agent(agent).read(seq=seq, consistency=Consistency.LINEARIZABLE)
+    except NotFound:
+        return {}, 0
+    return cast("State", snapshot.state), snapshot.seq
+
+
+async def newest_of(client: Client, state: State, before: Newest | None = None) -> Newest:
+    """Return the values and the rest of a state. Those that were known before are not downloaded again."""
+    token = next(iter(state.get("token", ())), NO_TOKEN)
+    if before is not None and before.token == token:
+        channels = before.channels
+    else:
+        channels = await channels_of(client, state, {} if before is None else before.blocks())
+    return Newest(id_of(state), token, channels, frozenset(state.get("writes", ())), state.get("asked", {}))
+
+
+async def channels_of(client: Client, state: State, blocks: dict[str, Block]) -> dict[str, Channel]:
+    """Return the channels of a state by their names."""
+    channels = {}
+    for name, is_list in state["checkpoint"]["channels"] if "checkpoint" in state else ():
+        items = await fetch(client, state["values"][quote(name)], blocks)
+        channels[name] = Channel(Value(is_list, blobs_of(items)), items, json_bytes(items))
+    return channels
+
+
+def id_of(state: State) -> str:
+    """Return the id of a state's checkpoint; "" if it has none."""
+    return cast("str", state["checkpoint"]["id"]) if "checkpoint" in state else ""
+
+
+def run_path(run_id: object) -> str:
+    """Return the path that a state has if it had a checkpoint of this run. There are 4,096 such paths."""
+    return f"/runs/{digest(str(run_id))[:3]}"
