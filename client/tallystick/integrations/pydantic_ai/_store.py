@@ -1,0 +1,271 @@
+"""The records of conversations. A conversation has two agents, which each write changes in one transaction.
+
+- `conversations/ID` has the entries (`_entries.py`), and at `/head` the record and the name of the second agent.
+- `records/SCOPE/RANDOM` has a copy of the record, so that a listing reads one scope and no messages.
+
+A write is refused if the second agent is missing. `expected_seq` alone is not enough: a later conversation with the
+same id repeats its seqs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+import pydantic
+from pydantic_ai.conversation_store import (
+    ConversationConflict,
+    ConversationDetails,
+    ConversationEntry,
+    ConversationRecord,
+    ConversationStore,
+)
+
+from tallystick import ops
+from tallystick._client import Client
+from tallystick._model.json import JSON
+from tallystick._model.log import Operation
+from tallystick._model.names import NAME_CHARS, quote
+from tallystick.errors import Conflict, NotFound, Reason
+from tallystick.integrations._attempts import read_and_write
+from tallystick.integrations._connection import Connected, Connection, Store
+from tallystick.integrations._values import pack, unpack, unpack_all
+from tallystick.integrations.pydantic_ai._entries import Histories, Row, additions, has_entry, to_entries, to_row
+
+T = TypeVar("T")
+
+# Of a list, since a dataclass takes no configuration. Bytes are treated as in Pydantic AI's messages.
+_RECORDS: Final = pydantic.TypeAdapter(
+    list[ConversationRecord],
+    config=pydantic.ConfigDict(defer_build=True, ser_json_bytes="base64", val_json_bytes="base64"),
+)
+_RANDOM_CHARS: Final = 24
+_NO_SCOPE: Final = "0@none"  # `quote` makes this of no text
+
+
+class _Head(NamedTuple):
+    record: ConversationRecord
+    listed_as: str
+    seq: int
+
+
+class TallystickConversationStore(Connected, ConversationStore):
+    """A `ConversationStore` of Pydantic AI. A save stores its messages and its record together, or neither.
+
+    Deleting a conversation deletes its messages; forks have copies of their own. Every method may raise `Unavailable`
+    (nothing happened), and a write `Undecided` (it may have been applied: load the conversation to see).
+
+    Example:
+        store = TallystickConversationStore("./agents")
+        conversation = await store.load("ann") or Conversation(conversation_id="ann")
+        await store.save(await agent.run("Hello", conversation=conversation))
+
+    Args:
+        store: a folder, addresses, or a client; None: as for `tallystick.connect`.
+        prefix: the names of the store's agents begin with it.
+
+    Raises:
+        Invalid: an address is not valid, or `namespace` is not that of the client.
+    """
+
+    def __init__(self, store: Store = None, *, namespace: str | None = None, prefix: str = "pydantic-ai/") -> None:
+        self._connection = Connection(store, namespace=namespace)
+        self._conversations = prefix + "conversations/"
+        self._records = prefix + "records/"
+        self._histories = Histories(self._conversations)
+
+    async def read_record(self, conversation_id: str) -> ConversationRecord | None:
+        """Return the record of a conversation; None if there is none."""
+        head = await self._connection.call(partial(self._head, conversation_id))
+        return head.record if head else None
+
+    async def read_records(self, *, scope: str | None = None, limit: int | None = None) -> list[ConversationRecord]:
+        """Return the records of a scope, or all, most recently saved first; at most `limit`."""
+        records = await self._connection.call(partial(self._read_records, scope))
+        records = sorted(records, key=lambda record: record.updated_at.timestamp(), reverse=True)[:limit]
+        for record in reversed(records):
+            self._remember(record)
+        return records
+
+    async def read_history(self, head_id: str | None, *, limit: int | None = None) -> list[ConversationEntry]:
+        """Return the entries up to `head_id`, oldest first, or only the last `limit` of them.
+
+        Unless this object has read the id in a record, the nodes search all conversations for it.
+
+        Raises:
+            KeyError: no conversation has this entry.
+        """
+        if head_id is None or (limit is not None and limit <= 0):
+            return []
+        rows = await self._connection.call(lambda client: self._histories.read(client, head_id, limit))
+        if rows is None:
+            raise KeyError(head_id)
+        return to_entries(rows)
+
+    async def read_entry(self, entry_id: str) -> ConversationEntry:
+        """Return one entry, found as by `read_history`.
+
+        Raises:
+            KeyError: no conversation has this entry.
+        """
+        return (await self.read_history(entry_id, limit=1))[0]
+
+    async def write_record(
+        self,
+        record: ConversationRecord,
+        *,
+        new_entries: Sequence[ConversationEntry] = (),
+        expected_revision: str | None,
+    ) -> None:
+        """Store a record with its new entries, all or none. A stored record's title and metadata are kept.
+
+        Raises:
+            ConversationConflict: the stored revision is not `expected_revision` (None: there is no record), or the
+                history continues from an entry that no conversation has any more.
+            QuotaExceeded: the conversation has 16 MiB, not counting saves above 64 KiB.
+        """
+        rows = [to_row(entry) for entry in new_entries]
+        await self._change(record.conversation_id, partial(self._write_record, record, rows, expected_revision))
+
+    async def write_details(
+        self,
+        conversation_id: str,
+        details: ConversationDetails,
+        *,
+        expected_revision: str,
+        expected: ConversationDetails | None = None,
+    ) -> ConversationRecord:
+        """Change the title, the metadata or both, and return the record. Its revision stays.
+
+        Raises:
+            ConversationConflict: no record has `expected_revision` and the values in `expected`.
+            NotImplementedError: a key is neither `title` nor `metadata`.
+        """
+        expected = expected or {}
+        if unknown := {*details, *expected} - {"title", "metadata"}:
+            raise NotImplementedError(f"this store has no details named {sorted(unknown)}")
+
+        async def attempt(client: Client) -> ConversationRecord:
+            head = await self._expect(conversation_id, expected_revision, client)
+            if any(getattr(head.record, key) != value for key, value in expected.items()):
+                raise ConversationConflict(conversation_id)
+            record = dataclasses.replace(head.record, **details)
+            await self._commit(client, head, record, [])
+            return _load(_dump(record))
+
+        return await self._change(conversation_id, attempt)
+
+    async def delete_record(self, conversation_id: str, *, expected_revision: str) -> None:
+        """Delete a conversation with its entries and its history.
+
+        Raises:
+            ConversationConflict: no record has `expected_revision`.
+        """
+
+        async def attempt(client: Client) -> None:
+            head = await self._expect(conversation_id, expected_revision, client)
+            async with client.transaction() as team:
+                team.agent(self._name(conversation_id), expected_seq=head.seq).delete()
+                team.agent(head.listed_as).delete()
+
+        await self._change(conversation_id, attempt)
+
+    async def _change(self, conversation_id: str, attempt: Callable[[Client], Coroutine[object, None, T]]) -> T:
+        # A refused write is no `ConversationConflict` yet: the other writer may have changed only the title.
+        name = self._name(conversation_id)
+        return await self._connection.call(lambda client: read_and_write(name, partial(attempt, client)))
+
+    def _name(self, conversation_id: str) -> str:
+        return self._conversations + quote(conversation_id, max_chars=NAME_CHARS - len(self._conversations))
+
+    def _scope_prefix(self, scope: str | None) -> str:
+        max_chars = NAME_CHARS - len(self._records) - 1 - _RANDOM_CHARS
+        return f"{self._records}{_NO_SCOPE if scope is None else quote(scope, max_chars=max_chars)}/"
+
+    def _remember(self, record: ConversationRecord) -> None:
+        self._histories.remember(self._name(record.conversation_id), [*record.branches, record.head_id])
+
+    async def _head(self, conversation_id: str, client: Client) -> _Head | None:
+        try:
+            snapshot = await client.agent(self._name(conversation_id)).read(path="/head")
+        except NotFound:
+            return None
+        head = cast("dict[str, Any]", snapshot.state)
+        record = _load(await unpack(client, head["record"]))
+        self._remember(record)
+        return _Head(record, head["listed_as"], snapshot.seq)
+
+    async def _expect(self, conversation_id: str, revision: str, client: Client) -> _Head:
+        head = await self._head(conversation_id, client)
+        if head is None or head.record.revision != revision:
+            raise ConversationConflict(conversation_id)
+        return head
+
+    async def _read_records(self, scope: str | None, client: Client) -> list[ConversationRecord]:
+        prefix = self._records if scope is None else self._scope_prefix(scope)
+        async with aclosing(client.states(prefix=prefix, path="/record")) as agents:
+            stored = [agent.state async for agent in agents]
+        return [_load(text) for text in await unpack_all(client, stored)]
+
+    async def _write_record(
+        self, record: ConversationRecord, rows: list[Row], expected_revision: str | None, client: Client
+    ) -> None:
+        head = None
+        if expected_revision is not None:
+            head = await self._expect(record.conversation_id, expected_revision, client)
+            record = dataclasses.replace(record, title=head.record.title, metadata=head.record.metadata)
+        copied = await self._rows_to_copy(client, head, record, rows)
+        try:
+            await self._commit(client, head, record, await additions(client, copied + rows))
+        except Conflict as error:
+            if head is None and error.reason is Reason.SEQ_CONFLICT:
+                raise ConversationConflict(record.conversation_id) from None
+            raise
+
+    async def _rows_to_copy(
+        self, client: Client, head: _Head | None, record: ConversationRecord, rows: list[Row]
+    ) -> list[Row]:
+        """Return the entries of other conversations that the record's history continues from, as a fork's does."""
+        needed = {record.head_id, *(row.parent_id for row in rows)} - {row.id for row in rows}
+        copied: list[Row] = []
+        for entry_id in filter(None, needed):
+            if head is None and record.forked_from is not None:
+                self._histories.remember(self._name(record.forked_from), [entry_id])
+            if head is not None and (
+                entry_id == head.record.head_id or await has_entry(client, self._name(record.conversation_id), entry_id)
+            ):
+                continue
+            history = await self._histories.read(client, entry_id)
+            if history is None:
+                raise ConversationConflict(record.conversation_id)
+            copied += history
+        return copied
+
+    async def _commit(
+        self, client: Client, head: _Head | None, record: ConversationRecord, entries: list[Operation]
+    ) -> None:
+        """Write a record in place of `head`; with None, only if the conversation does not exist."""
+        packed = await pack(client, _dump(record))
+        async with client.transaction() as team:
+            if head is not None and head.record.scope == record.scope:
+                listed_as = head.listed_as
+                team.agent(listed_as).append(ops.delete("/record"), ops.set("/record", packed))
+            else:
+                listed_as = self._scope_prefix(record.scope) + secrets.token_hex(_RANDOM_CHARS // 2)
+                team.agent(listed_as).append(ops.set("/record", packed))
+                if head is not None:
+                    team.agent(head.listed_as).delete()
+            conversation = team.agent(self._name(record.conversation_id), expected_seq=head.seq if head else 0)
+            conversation.append(ops.set("/head", {"record": packed, "listed_as": listed_as}), *entries)
+
+
+def _dump(record: ConversationRecord) -> str:
+    return _RECORDS.dump_json([record])[1:-1].decode()
+
+
+def _load(text: JSON) -> ConversationRecord:
+    return _RECORDS.validate_json(f"[{text!s}]")[0]

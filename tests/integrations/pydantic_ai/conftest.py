@@ -1,0 +1,23 @@
+import pytest
+
+import tallystick
+from tallystick.integrations.pydantic_ai import TallystickConversationStore
+
+
+@pytest.fixture
+async def store(endpoints, namespace):
+    async with TallystickConversationStore(endpoints, namespace=namespace) as opened:
+        yield opened
+
+
+@pytest.fixture
+async def twin(endpoints, namespace):
+    """The same conversations through another connection."""
+    async with TallystickConversationStore(endpoints, namespace=namespace) as opened:
+        yield opened
+
+
+@pytest.fixture
+async def client(endpoints, namespace):
+    async with tallystick.connect(endpoints, namespace=namespace) as opened:
+        yield opened
