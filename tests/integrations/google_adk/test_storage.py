@@ -113,6 +113,16 @@ async def test_a_session_from_json_is_stale_after_an_event_with_an_earlier_times
         await service.append_event(copied, event("c"))
 
 
+async def test_a_rounded_update_time_does_not_make_a_copy_stale(service):
+    session = await create(service)
+    await service.append_event(session, event("a"))
+    for has_marker in (True, False):
+        session = session.model_copy(deep=True) if has_marker else Session.model_validate(session.model_dump())
+        session.last_update_time -= 0.001
+        await service.append_event(session, event("b"))
+    assert texts(await get(service)) == ["a", "b", "b"]
+
+
 async def test_a_batch_is_stored_whole_or_not_at_all(service):
     session, old = await create(service), await get(service)
     batch = [event("a", {"n": 1, "user:n": 1}), event("-", partial=True), event("b", {"n": 2, "temp:n": 2})]
