@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from tallystick import Reason, ops
 from tallystick.history import export
-from tests.sim_cluster.removal_kit import checkpoint_names, events, kinds, play, refused, stored, tables_with
+from tallystick_node.storage.state.database import Database
+from tests.sim_cluster.removal_kit import (
+    checkpoint_names,
+    database_path,
+    events,
+    kinds,
+    play,
+    refused,
+    stored,
+    tables_with,
+)
 from tests.sim_cluster.test_older_clients import reading
 
 
@@ -174,5 +186,19 @@ def test_the_state_of_a_pinned_one_goes_with_the_last_that_needs_it():
         await agent.delete_checkpoint("p2")
         assert await tables_with(cluster, "planted") == set()
         assert await stored(cluster, client, file) == [False]
+
+    play(scenario)
+
+
+def test_a_watch_that_is_too_old_does_not_skip_the_deletion():
+    async def scenario(cluster, client):
+        agent = await with_checkpoints(client, "c")
+        cursor = (await agent.append(ops.set("/n", 1))).revision.position
+        deleted = await agent.delete_checkpoint("c")
+        await cluster.stop("a")
+        with closing(Database.open(database_path(cluster, "a"))) as database:
+            gaps = [(cursor, deleted.position), (deleted.position, deleted.position + 1)]
+            assert [database.reads.may_have_events("demo", "a", None, *gap) for gap in gaps] == [True, False]
+        await cluster.start("a")
 
     play(scenario)

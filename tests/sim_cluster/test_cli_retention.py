@@ -9,10 +9,10 @@ from typing import cast
 import pytest
 from click.testing import CliRunner
 
-from tallystick import Compacted, RetentionPolicy, ops
+from tallystick import CheckpointDeletedEvent, Compacted, RetentionPolicy, Revision, ops
 from tallystick.testing import SimCluster
-from tallystick_node.cli import main
-from tallystick_node.cli.agent import show_log
+from tallystick_node.cli import json_records, main
+from tallystick_node.cli.agent import _line, show_log
 from tallystick_node.cli.checkpoints import set_pin
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError, ExitCode
@@ -120,3 +120,10 @@ def test_a_duration_is_shown_in_words() -> None:
     assert [duration(seconds) for seconds in (1, 60, 90, 3600, 86400, 30 * 86400, 7 * 86400)] == [
         "1 second", "1 minute", "90 seconds", "1 hour", "1 day", "30 days", "1 week",
     ]  # fmt: skip
+
+
+def test_a_deleted_checkpoint_is_shown_as_an_event() -> None:
+    event = CheckpointDeletedEvent("ann", "main", "draft", 3, Revision(1, 4), "me", 1000, Revision(1, 9))
+    record = json_records.event(event)
+    assert (record["type"], record["checkpoint"], record["taken"]) == ("checkpoint deleted", "draft", "1.4")
+    assert _line(event).plain.startswith("checkpoint draft at 3 deleted")

@@ -12,7 +12,17 @@ from tallystick_node.config.values import ArchiveSetting
 from tallystick_node.core.retention_types import RetentionPolicy as CorePolicy
 from tallystick_node.services.retention import log_reader, on_request
 from tallystick_node.services.retention.service import RetentionService
-from tests.sim_cluster.removal_kit import checkpoint_names, database_path, play, refused, seqs, stored, tables_with
+from tests.sim_cluster.removal_kit import (
+    checkpoint_names,
+    database_path,
+    events,
+    kinds,
+    play,
+    refused,
+    seqs,
+    stored,
+    tables_with,
+)
 from tests.sim_cluster.test_retention_archived import archived
 from tests.unit.storage.state.helpers import rows_digest
 
@@ -104,6 +114,8 @@ def test_a_log_without_mutations_works(restarts):
         assert (await agent.read(time=last.time)).seq == 3
         assert (await agent.append(ops.increment("/n"), idempotency_key="last")).revision == last.revision
         assert len([line async for line in export(agent)]) == 3
+        assert not (await client.changed())
+        assert [plan async for plan in client.retention.plan(RetentionPolicy(max_mutations=1))] == []
         await client.agent("reader").append(ops.set("/saw", 3))
         await client.team().checkpoint("team")
         await agent.checkpoint("here")
@@ -225,5 +237,23 @@ def test_a_later_part_does_not_compact_a_new_agent_of_the_same_name(monkeypatch)
         with refused(Reason.SEQ_CONFLICT):
             await agent.compact()
         assert len(await seqs(agent)) == 10
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_watch_resumes_at_the_last_removed_mutation_and_misses_nothing(restarts):
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        first, last = [await agent.append(ops.increment("/n"), checkpoint=name) for name in ("c1", "c2")]
+        await agent.delete_checkpoint("c1")
+        await agent.compact()
+        await agent.append(ops.increment("/n"))
+        if restarts:
+            await cluster.restart("a")
+            with refused(Reason.COMPACTED):
+                await events(client, first.revision)
+        found = await events(client, last.revision)
+        assert kinds(found) == ["Checkpoint", "CheckpointDeleted", "Compacted", "Mutation"]
 
     play(scenario)

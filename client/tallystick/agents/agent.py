@@ -222,7 +222,7 @@ class Agent(HistoryRemover):
             AlreadyExists: an agent of that name exists.
             NotFound: this agent or branch does not exist.
             Conflict: the log does not end at `expected_seq`; or `SCHEMA_CONFLICT`, the new name has another schema.
-            QuotaExceeded: the history has more than 40,000 records or 64 MiB: `compact` it first.
+            QuotaExceeded: the history has more than 30,000 records or 64 MiB: `compact` it first.
             StaleOwner: a lease is held on the new name.
         """
         await self._branches.copy(name, expected_seq, idempotency_key, timeout_s)

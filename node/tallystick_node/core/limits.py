@@ -144,7 +144,7 @@ DELETED_PREFIXES: Final = 100
 DELETED_CHECKPOINTS: Final = 10_000
 """Checkpoints that one request deletes."""
 
-COPIED_RECORDS: Final = 40_000
+COPIED_RECORDS: Final = 30_000
 """Retained mutations, checkpoints, attempts at steps, turns and references to payloads of an agent that is copied,
 together. Fixed: more are refused with `COPY_QUOTA`."""
 

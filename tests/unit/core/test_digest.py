@@ -31,6 +31,7 @@ DIGESTS = {
     "BranchDeletedEvent": "45960374acad111b6c6392ba88368c4109fd3589510120e005abd5fc93e4904c",
     "CompactedEvent": "890588ef05dc2efa60b1ebd612133ef2d43baf88b61065f82250f24eb04e70a1",
     "PinnedEvent": "404343098015f3da04b945772073ff6d9fd35ccae8378d65b5b973b594e9e5fe",
+    "CheckpointDeletedEvent": "398022977fbc98703b5e6ff8648d24f358084b79723a9f04c64cac84502b086b",
     "LeaseEvent": "43d112673330b7faee46608c79ff60f082706eff63dbb4fd7e26d7c0368c7861",
     "ContextEvent": "bfc90d2889e3b2cb882d8d2e081ca3b6ec1a07cd334e31acd461b46bcd86310e",
     "WriterIdsEvent": "db5d19b0bc38ade4bd2bbe634e6e17cf542152e1774e41a53d8ccff6045c16ff",
