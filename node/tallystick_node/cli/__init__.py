@@ -42,6 +42,7 @@ _COMMANDS: Final = {
     "schema": "Manage JSON Schemas of events and agent states.",
     "context": "Read, edit and manage shared documents.",
     "payload": "Store and fetch large values.",
+    "mcp": "Serve one namespace to an MCP host, on standard input and output.",
     "verify": "Verify logs, data folders and exports.",
     "member": "Manage cluster members and leadership.",
     "backup": "Back up a running cluster.",

@@ -1,0 +1,76 @@
+"""`tallystick mcp`: a server of the Model Context Protocol on standard input and output."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+
+import click
+
+import tallystick
+from tallystick._folder.files import folder_from, is_store
+from tallystick._rpc.cancellation import cancel_and_wait
+from tallystick_node.cli.connection import Connection, connection_options
+from tallystick_node.cli.errors import CliError, ExitCode, failure_for
+
+
+@click.command()
+@click.option("--write", is_flag=True, help="Also offer the tools that change data.")
+@click.option("--create", is_flag=True, help="Create the store if the folder of --endpoints has none.")
+@click.option(
+    "--actor", default="mcp", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
+)
+@click.option(
+    "--max-chars",
+    type=click.IntRange(5000),
+    default=20_000,
+    show_default=True,
+    metavar="N",
+    help="Largest result; larger ones come in pages.",
+)
+@connection_options
+def mcp(connection: Connection, actor: str, max_chars: int, *, write: bool, create: bool) -> None:
+    """Serve one namespace to an MCP host, on standard input and output.
+
+    The host starts this command, and ends it by closing its input. Read-only without --write.
+    """
+    folder = folder_from(connection.endpoints)
+    if folder is None and create:
+        raise CliError("--create needs a folder as --endpoints, such as ./agents", ExitCode.USAGE)
+    if folder is not None and not create and not is_store(folder):
+        raise CliError(f"there is no store in {folder}", ExitCode.REFUSED, "Check the path, or add --create.")
+    # A thread waits for input, and would keep the process after a KeyboardInterrupt. Writes are atomic anyway.
+    before = signal.signal(signal.SIGINT, signal.SIG_DFL)
+    try:
+        asyncio.run(_serve(connection, actor, max_chars, write=write, create=create))
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+for _option in mcp.params:
+    if isinstance(_option, click.Option) and _option.name == "as_json":
+        _option.hidden = True  # the output is always JSON
+
+
+async def _serve(connection: Connection, actor: str, max_chars: int, *, write: bool, create: bool) -> None:
+    try:
+        from tallystick.integrations.mcp import create_server, serve_stdio
+    except ImportError as error:
+        raise CliError(f"`mcp` cannot start: {error}", ExitCode.REFUSED) from error
+    if create:
+        async with tallystick.connect(connection.endpoints, timeout_s=connection.timeout_s) as creator:
+            await creator.status()
+    async with connection.open(actor=actor) as client:
+        check = asyncio.create_task(_report_if_unreachable(client))
+        try:
+            await serve_stdio(create_server(client, write=write, max_chars=max_chars))
+        finally:
+            await cancel_and_wait(check)
+
+
+async def _report_if_unreachable(client: tallystick.Client) -> None:
+    """Connect before the first call, and write a failure to the host's log. The nodes may start later."""
+    try:
+        await client.status()
+    except tallystick.TallystickError as error:
+        failure_for(error).show()
