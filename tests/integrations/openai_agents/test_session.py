@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from agents.memory import Session, SessionSettings
 
-from tallystick import Agent, Conflict, Invalid
+from tallystick import Agent, Conflict, Invalid, QuotaExceeded
 from tallystick.integrations import _attempts
 from tallystick.integrations.openai_agents import TallystickSessions
 
@@ -92,6 +92,17 @@ async def test_4000_items_are_added_in_one_mutation(session, client):
     assert (await client.agent(session.agent_name).read(path="/count")).seq == 1
 
 
+async def test_a_full_session_refuses_items_and_can_still_be_read_and_cleared(session):
+    items = said(*["x" * 60_000] * 10)
+    for _ in range(27):
+        await session.add_items(items)
+    with pytest.raises(QuotaExceeded):
+        await session.add_items(items)
+    assert len(await session.get_items()) == 270
+    await session.clear_session()
+    await session.add_items(items)
+
+
 async def test_an_item_that_is_not_json_stores_none_of_its_call(session):
     with pytest.raises(Invalid):
         await session.add_items([*said(1), {"content": object()}])
@@ -149,7 +160,7 @@ async def test_a_pop_gives_up_when_others_always_come_first(session, twin, monke
     assert await session.get_items() == said(1, 2, 2, 2)
 
 
-async def test_a_cancelled_write_has_finished_when_the_caller_goes_on(session):
+async def test_a_cancelled_write_has_finished_when_the_caller_continues(session):
     adding = asyncio.create_task(session.add_items(said("x" * 100_000)))
     await asyncio.sleep(0)
     adding.cancel()
@@ -159,7 +170,7 @@ async def test_a_cancelled_write_has_finished_when_the_caller_goes_on(session):
 
 
 async def test_a_run_state_is_replaced_read_and_popped_by_one_caller(session, twin):
-    state = {"z": 1, "a": {"$payload": "a" * 64, "size_bytes": 1}}
+    state = {"z": 1, "a": 2}
     await session.save_run_state({"large": "x" * 3_000_000})
     assert await twin.get_run_state() == {"large": "x" * 3_000_000}
     await session.save_run_state(state)

@@ -5,6 +5,7 @@ import threading
 import psutil
 from strands import Agent
 from strands.session import SnapshotSessionManager
+from strands.vended_memory_stores.file_memory_store import FileMemoryStore
 
 import tallystick.sync
 from examples.integrations.strands_session import CountingModel
@@ -34,6 +35,13 @@ async def test_a_view_takes_the_place_of_the_default_prefix(storage):
     agent, _ = agent_of(storage.namespace("team"))
     await agent.invoke_async("one")
     assert [key.split("/")[:2] for key in await storage.list()] == [["team", "s"]]
+
+
+async def test_memory_stores_find_only_their_own_entries(storage, twin):
+    await FileMemoryStore(name="ann", storage=storage).add("Prefers green tea")
+    await FileMemoryStore(name="bob", storage=storage).add("Prefers black tea")
+    found = await FileMemoryStore(name="ann", storage=twin).search("tea")
+    assert [entry.content for entry in found] == ["Prefers green tea"]
 
 
 def test_blocking_calls_leave_no_connections_or_threads_behind(endpoints, namespace, caplog):
