@@ -113,7 +113,7 @@ class TallystickStorage(Connected):
 
     async def _call(self, action: str, key: str, work: Work[T]) -> T:
         try:
-            # Strands makes an event loop for each blocking call. A client on such a loop would connect anew each time.
+            # Strands makes an event loop for each blocking call, and a client on such a loop would outlive it.
             return await asyncio.to_thread(self._connection.run, work)
         except TallystickError as error:
             raise StorageError(f"could not {action} {key!r:.200} in Tallystick: {error}") from error
