@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,15 @@ from tallystick import Consistency, Invalid, NotFound, Reason, Unavailable, ops
 from tallystick.testing import SimCluster
 from tallystick_node import assembly
 from tallystick_node.api.reads import ReadServicer
-from tests.sim_cluster.reads_kit import conversation, counted_calls, listed, run, without_service
+from tests.sim_cluster.reads_kit import (
+    conversation,
+    counted_calls,
+    keep_only,
+    listed,
+    run,
+    until_error,
+    without_service,
+)
 
 
 @pytest.fixture(params=["new", "older"])
@@ -125,6 +134,60 @@ class TestWithAnyNode:
 
         run(scenario)
 
+    def test_metadata_is_compared_as_json(self):
+        values = [1, True, "1", b"1", None, [1], [True], [1, 2], [], {}, {"k": 1}, {"k": True}, {"k": 1, "l": 2}]
+
+        async def scenario(_cluster, client):
+            agent = client.agent("a")
+            for number, value in enumerate(values):
+                await agent.append(ops.set("/n", 1), checkpoint=f"c{number}", metadata={"a/b": value})
+            for number, value in enumerate(values):
+                assert await names(agent.checkpoints(where={"a/b": value})) == [f"c{number}"]
+            assert await names(agent.checkpoints(where={"/a~1b/k": 1.0})) == ["c10", "c12"]
+
+        run(scenario)
+
+    def test_branches_and_retention(self, monkeypatch):
+        monkeypatch.setattr("tallystick_node.storage.state.snapshots._MIN_MUTATIONS", 5)
+
+        async def scenario(_cluster, client):
+            main = client.agent("a")
+            for number in range(1, 4):
+                await main.append(ops.set("/n", number), checkpoint=f"c{number}")
+            early, late = await main.fork("early", at=2), await main.fork("late")
+            await main.checkpoint("after-fork")
+            assert await names(late.checkpoints(newest_first=True)) == ["c3", "c2", "c1"]
+            for number in range(4, 10):
+                await main.append(ops.set("/n", number), checkpoint=f"c{number}")
+            await early.append(ops.set("/n", 30), checkpoint="own")
+            for number in (40, 50, 60):
+                await early.append(ops.set("/n", number))
+            assert await names(late.checkpoints(newest_first=True)) == ["c3", "c2", "c1"]
+            assert await names(early.checkpoints(newest_first=True)) == ["own", "c2", "c1"]
+            assert await names(early.checkpoints(before="own", limit=5)) == ["c1", "c2"]
+            assert [each.state async for each in early.states(at=[5, "own", "c2"], path="/n")] == [50, 30, 2]
+
+            old = client.agent("old")
+            for number in range(1, 5):
+                await old.append(ops.set("/n", number), checkpoint=f"c{number}")
+            await old.pin("c2")
+            await old.read(seq=1, path="/n")
+            await keep_only(client, 1)
+            assert [each.state async for each in old.states(at=[3, "c2", 3, 4], path="/n")] == [3, 2, 3, 4]
+            assert await until_error(old.states(at=[1])) == ([], Reason.COMPACTED)
+            assert [each.is_pinned async for each in old.checkpoints(newest_first=True, prefix="c2")] == [True]
+
+        run(scenario)
+
+    def test_a_part_is_not_taken_for_an_upcasted_state(self):
+        async def scenario(_cluster, client):
+            await client.agent("a").append(ops.set("/n", 1))
+            client._calls.versions._given["a", "main"] = 1
+            await client.agent("a").read(path="/n")
+            assert not client._calls.versions._given
+
+        run(scenario)
+
     def test_reads_are_recorded_for_causality_and_sessions(self):
         async def scenario(cluster, client):
             await client.agent("a").append(ops.set("/n", 1), checkpoint="c")
@@ -202,6 +265,30 @@ def test_wrong_arguments_are_refused_before_a_call(call, field, monkeypatch):
         with pytest.raises(Invalid) as refused:
             await call(client.agent("a"))
         assert (refused.value.metadata["field"], calls) == (field, {})
+
+    run(scenario)
+
+
+def test_a_long_listing_lets_writes_pass_and_leaves_out_what_they_delete(monkeypatch):
+    """A watch from the revision of a state misses no change, although the page was finished later."""
+    monkeypatch.setattr("tallystick_node.storage.limits.REBUILT_AT_ONCE_BYTES", 2000)
+    monkeypatch.setattr("tallystick_node.core.limits.PAGE_ITEMS", 4)
+    monkeypatch.setattr("tallystick.agents.state_list._PAGE", 4)
+
+    async def scenario(_cluster, client):
+        for name in "abcdef":
+            await client.agent(name).append(ops.set("/n", 1))
+        written = []
+
+        async def pause(_seconds):
+            if not written:
+                written.append(await client.agent("a").append(ops.set("/n", 2)))
+                await client.agent("c").delete()
+
+        monkeypatch.setattr("tallystick_node.services.reads.asyncio", SimpleNamespace(sleep=pause))
+        found = await listed(client.states(path="/n"))
+        assert [(each.name, each.state) for each in found] == [(name, 1) for name in "abdef"]
+        assert found[0].revision.position < written[0].revision.position <= found[1].revision.position
 
     run(scenario)
 
