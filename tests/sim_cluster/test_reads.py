@@ -17,6 +17,7 @@ from tests.sim_cluster.reads_kit import (
     counted_calls,
     keep_only,
     listed,
+    restart,
     run,
     until_error,
     without_service,
@@ -176,6 +177,26 @@ class TestWithAnyNode:
             assert [each.state async for each in old.states(at=[3, "c2", 3, 4], path="/n")] == [3, 2, 3, 4]
             assert await until_error(old.states(at=[1])) == ([], Reason.COMPACTED)
             assert [each.is_pinned async for each in old.checkpoints(newest_first=True, prefix="c2")] == [True]
+
+        run(scenario)
+
+    def test_a_compacted_branch_of_a_complete_log(self):
+        async def scenario(_cluster, client):
+            await conversation(client.agent("a"), 2)
+            side = await client.agent("a").fork("side")
+            await conversation(side, 6)
+            await side.read(seq=1, path="/messages")
+            await keep_only(client, 3)
+            assert [len(each.state["messages"]) async for each in side.states(at=[7, 5, 6])] == [7, 5, 6]
+
+        run(scenario)
+
+    def test_large_states_that_are_not_in_memory(self):
+        async def scenario(cluster, client):
+            for name in "abc":
+                await client.agent(name).append(ops.set("/name", name), ops.set("/large", "x" * 300_000))
+            await restart(cluster)
+            assert [each.state async for each in client.states(path="/name")] == ["a", "b", "c"]
 
         run(scenario)
 

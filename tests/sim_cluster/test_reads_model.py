@@ -43,7 +43,7 @@ steps = st.one_of(
     *[st.tuples(st.just("append"), which, st.lists(operations, min_size=1, max_size=8))] * 2,
     *[st.tuples(st.just("checkpoint"), which, st.lists(metadata, min_size=1, max_size=3))] * 2,
     st.tuples(st.just("fork"), which, which),
-    st.tuples(st.just("pin"), which, which),
+    st.tuples(st.sampled_from(["pin", "delete checkpoint", "compact", "copy"]), which, which),
     st.tuples(st.just("retain"), which, st.integers(1, 12)),
     st.tuples(st.just("restart"), which, st.none()),
 )
@@ -102,9 +102,13 @@ async def play(cluster, client, script):
         elif kind == "fork":
             with contextlib.suppress(Compacted):
                 logs.append(await log.fork(f"b{len(logs)}", at=argument % ((await log.read()).seq + 1)))
-        elif kind == "pin" and (taken := await listed(log.checkpoints())):
+        elif kind in ("pin", "delete checkpoint") and (taken := await listed(log.checkpoints())):
             with contextlib.suppress(Refused):
-                await log.pin(taken[argument % len(taken)].name)
+                await (log.pin if kind == "pin" else log.delete_checkpoint)(taken[argument % len(taken)].name)
+        elif kind == "compact":
+            await log.compact(before=argument % ((await log.read()).seq + 1))
+        elif kind == "copy" and (await log.read()).seq:
+            logs.append(await log.copy_to(f"copy{len(logs)}"))
         elif kind == "retain":
             await keep_only(client, argument)
         elif kind == "restart":
@@ -153,7 +157,7 @@ async def check_checkpoints(log, newest_first, before=None, limit=None, prefix="
 
 async def check_listing(client, selection):
     wanted = []
-    for name in ("a", "b"):
+    for name in [each.name async for each in client.agents()]:
         whole = await client.agent(name).read()
         part = part_of(whole.state, **selection)
         if part is not MISSING and (part or not selection.get("paths")):

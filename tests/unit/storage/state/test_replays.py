@@ -21,8 +21,8 @@ def database(tmp_path):
         yield opened
 
 
-def wanted(database, seq):
-    log = database.reads.log(target())
+def wanted(database, seq, agent="a"):
+    log = database.reads.log(target(agent))
     point = database.reads.point(log, AtSeq(seq))
     return Wanted(log, seq, point.hash, point.oldest_seq)
 
@@ -46,6 +46,13 @@ async def test_damaged_mutations_give_no_state(database, damage):
 async def test_a_state_must_have_the_hash_of_its_point(database):
     with database.reads.replays.reader() as reader, pytest.raises(DatabaseDamagedError, match="does not match"):
         await reader.document(wanted(database, 5)._replace(hash=bytes(32)))
+
+
+async def test_a_reader_changes_its_replay_with_the_log(database):
+    apply_each(database, *(append([set_op("/n", '"b"')], agent="b") for _ in range(3)))
+    with database.reads.replays.reader() as reader:
+        assert (await reader.document(wanted(database, 5))).root == {"n": 5}
+        assert (await reader.document(wanted(database, 2, "b"))).root == {"n": "b"}
 
 
 async def test_few_replays_of_one_log_are_kept(database):
