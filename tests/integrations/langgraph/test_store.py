@@ -62,6 +62,13 @@ def test_any_text_is_a_key_or_a_label(store):
     assert store.list_namespaces() == sorted({namespace for namespace, _ in ids})
 
 
+def test_a_list_is_a_namespace_too(store):
+    store.put(["a", "b"], 7, {})
+    assert store.get(("a", "b"), "7").namespace == ("a", "b")
+    assert keys(store.search(["a"])) == ["7"]
+    assert store.list_namespaces(prefix=["a"], suffix=["b"]) == [("a", "b")]
+
+
 def test_a_deletion_takes_no_other_item(store):
     digest = name_of("langgraph-store/", DOCS, "a").rpartition("/")[2]
     others = [(DOCS, "ab"), (DOCS, digest), (("docs", "a"), "k"), (("docs", digest), "k")]
