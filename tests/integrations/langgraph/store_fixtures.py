@@ -5,8 +5,7 @@ import time
 import pytest
 
 import tallystick.sync
-from tallystick.integrations.langgraph import store_records
-from tallystick.integrations.langgraph.store import TallystickStore
+from tallystick.integrations.langgraph import TallystickStore, store_records
 
 
 @pytest.fixture

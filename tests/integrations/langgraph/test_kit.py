@@ -43,7 +43,7 @@ def test_sqlite_fails_only_with_two_writers(tmp_path):
         report.raise_if_failed()
     assert str(raised.value) == (
         "two programs write one thread at once: failed: both runs returned without an error, but the thread lacks "
-        "second, second/plan, second/act, second/reply"
+        "the entries second, second/plan, second/act, second/reply"
     )
 
 

@@ -1,12 +1,15 @@
 """Tallystick's saver passes the kit, on a folder and on three nodes."""
 
+import tallystick.sync
 from tallystick.testing.savers import Outcome, check_saver
 from tests.bench.savers import subjects
 
 
 def test_a_folder(tmp_path):
     open_saver, server = subjects.on_folder(tmp_path / "store")
-    report = check_saver(open_saver, server=server, pause_s=30)
+    with tallystick.sync.connect(tmp_path / "store") as client:  # so that the scenarios share a node, which saves time
+        client.status()
+        report = check_saver(open_saver, server=server, pause_s=30)
     assert [each.scenario for each in report.results if each.outcome is not Outcome.PASSED] == ["node_cut_off"], report
     assert report["node_cut_off"].outcome is Outcome.NOT_APPLICABLE
     assert report["node_killed"].detail == "the run continued; nothing was lost"

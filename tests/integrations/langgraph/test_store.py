@@ -12,7 +12,7 @@ from langgraph.store.base import GetOp, InvalidNamespaceError, ListNamespacesOp,
 
 import tallystick
 from tallystick import Invalid, ops
-from tallystick.integrations.langgraph.store import TallystickStore
+from tallystick.integrations.langgraph import TallystickStore
 from tallystick.integrations.langgraph.store_records import name_of
 from tallystick.integrations.langgraph.store_writes import ATOMIC_WRITES, KEPT_WRITES
 from tests.integrations.langgraph import store_fixtures

@@ -103,7 +103,7 @@ def two_writers(trial: Trial) -> str:
     entries = reader.read(trial.thread).entries
     if lost := [entry for entry in entries_of("one", *returned) if entry not in entries]:
         runs = "both runs" if len(returned) > 1 else f"the {returned[0]} run"
-        raise Failed(f"{runs} returned without an error, but the thread lacks {listed(lost)}")
+        raise Failed(f"{runs} returned without an error, but the thread lacks the entries {listed(lost)}")
     trial.turns(reader, "last")
     expect_entries(reader.read(trial.thread).entries, entries + entries_of("last"), "after another turn")
     refusals = [f"the {turn} run raised {error.partition(':')[0]}" for turn, error in errors.items() if error]
