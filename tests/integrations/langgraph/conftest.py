@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tallystick._rpc.calls import Calls
 from tallystick.integrations.langgraph import TallystickSaver
 
 
@@ -30,3 +31,31 @@ async def async_saver(endpoints, namespace):
 def blocking_client(cluster, namespace):
     with cluster.connect(namespace) as client:
         yield client
+
+
+class Requests(list):
+    """The messages that the clients of this process send, without retries."""
+
+    @property
+    def names(self):
+        return [type(each).__name__ for each in self]
+
+    @property
+    def size_bytes(self):
+        return sum(each.ByteSize() for each in self)
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    sent = Requests()
+
+    def recorded(send):
+        def record(self, method, request, *args, **options):
+            sent.append(request)
+            return send(self, method, request, *args, **options)
+
+        return record
+
+    for name in ("read", "write"):
+        monkeypatch.setattr(Calls, name, recorded(getattr(Calls, name)))
+    return sent

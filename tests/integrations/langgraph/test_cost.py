@@ -1,0 +1,117 @@
+"""Calls, bytes and serialized messages. The benchmark has the times."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.types import Command, interrupt
+
+from tallystick.integrations.langgraph import checkpoints, state
+from tests.integrations.langgraph.graphs import chain, chat, delta_state, put, say, thread, values_of
+
+
+def turn(graph, config=None):
+    graph.invoke({"messages": [HumanMessage("q" * 300)]}, config or thread())
+
+
+def messages(count, first=0):
+    return [AIMessage("m" * 300, id=str(n)) for n in range(first, first + count)]
+
+
+def test_a_turn_is_one_read_and_one_command_for_each_checkpoint_and_task(saver, new_saver, requests):
+    for each in (saver, saver, new_saver()):  # a new thread, a known one, and one of another process
+        requests.clear()
+        turn(chat(each))
+        assert requests.names == ["ReadRequest"] + ["AppendRequest"] * 5
+
+
+def test_the_first_checkpoint_is_one_command_like_the_second(saver, requests):
+    put(saver, put(saver, thread(), {"n": 1}), {"n": 2})
+    assert requests.names == ["AppendRequest"] * 2
+
+
+def test_questions_begin_and_end_without_a_command_of_their_own(saver, requests):
+    graph = chain(saver, ask=lambda _: {"log": [interrupt("?")]})
+    graph.invoke({"log": []}, thread())
+    assert sorted(requests.names) == ["AppendRequest"] * 3 + ["ReadRequest", "TransactRequest"]
+    requests.clear()
+    graph.invoke(Command(resume=1), thread())
+    assert len(requests) == 4  # the read, the answer, the node's writes, the checkpoint
+
+
+def test_a_tenth_of_the_bytes_of_sqlite_after_200_turns(saver, blocking_client):
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+        for graph in (chat(saver), chat(SqliteSaver(database))):
+            for _ in range(200):
+                turn(graph)
+        sqlite_bytes = len(database.serialize())
+    (info,) = blocking_client.agents()
+    assert 200 * 600 < info.log_bytes + info.state_bytes < sqlite_bytes / 30  # the rest is for the rows of nodes
+
+
+def test_turn_2000_sends_and_serializes_as_much_as_turn_10(saver, new_saver, requests, monkeypatch):
+    dumped, dump, cost = [], BaseMessage.model_dump, {}
+    monkeypatch.setattr(BaseMessage, "model_dump", lambda self: dumped.append(self) or dump(self))
+    for turns in (10, 2000):
+        config = thread(f"{turns:04}")
+        for count in range(2 * turns, 0, -1000)[::-1]:  # in parts, so that none becomes a payload
+            config = put(saver, config, {"messages": messages(count)})
+        requests.clear()
+        dumped.clear()
+        turn(chat(new_saver()), thread(f"{turns:04}"))
+        cost[turns] = (len(requests), len(dumped), requests.size_bytes)
+
+    assert cost[2000][:2] == cost[10][:2]
+    assert cost[2000][2] < cost[10][2] + 100
+
+
+def test_a_window_of_messages_sends_only_the_new_one(saver, requests):
+    config = put(saver, thread(), {"messages": messages(100)})
+    requests.clear()
+    put(saver, config, {"messages": messages(100, first=1)})
+    assert requests.size_bytes < 2000
+    assert values_of(saver, thread()) == {"messages": messages(100, first=1)}
+
+
+def test_a_large_value_is_uploaded_once(saver, new_saver, requests):
+    large = [b"x" * 3_000_000]
+    config = put(saver, thread(), {"list": large})
+    other = new_saver()
+    other.get_tuple(thread())
+    requests.clear()
+    put(other, config, {"list": [*large, "small"]})
+    other.get_tuple(thread())
+    assert requests.names == ["AppendRequest", "ReadRequest"]
+
+
+def test_a_list_may_grow_beyond_the_size_of_a_state(saver, new_saver, blocking_client, monkeypatch):
+    monkeypatch.setattr(checkpoints, "STATE_BYTES", 1_000_000)
+    config, parts = thread(), [bytes([n]) * 300_000 for n in range(12)]
+    for count in range(len(parts) + 1):
+        config = put(saver, config, {"list": parts[:count]})
+    assert next(iter(blocking_client.agents())).state_bytes < 1_500_000
+    assert values_of(new_saver(), thread()) == {"list": parts}
+
+
+def test_a_full_cache_costs_a_read_and_no_bytes(saver, requests, monkeypatch):
+    monkeypatch.setattr(state, "CACHE_BYTES", 100_000)
+    configs = [put(saver, thread(name), {"messages": messages(100)}) for name in "ab"]
+    requests.clear()
+    put(saver, configs[0], {"messages": messages(101)})
+    assert requests.names == ["ReadRequest", "AppendRequest"]
+    assert requests.size_bytes < 2000
+
+
+def test_history_and_delta_channels_are_read_in_pages(saver, requests):
+    graph = chain(saver, delta_state(1000), a=say("a"))
+    for n in range(12):
+        graph.invoke({"log": [n]}, thread())
+    requests.clear()
+    assert len(graph.get_state(thread()).values["log"]) == 24
+    assert len(requests) <= 6
+    requests.clear()
+    assert len(list(saver.list(thread(checkpoint_ns="")))) == 36
+    assert len(requests) <= 5
