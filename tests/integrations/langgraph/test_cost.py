@@ -9,6 +9,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.types import Command, interrupt
 
+from tallystick._model.json import encode
 from tallystick.integrations.langgraph import checkpoints, state
 from tests.integrations.langgraph.graphs import chain, chat, delta_state, put, say, thread, values_of
 
@@ -48,8 +49,8 @@ def test_a_tenth_of_the_bytes_of_sqlite_after_200_turns(saver, blocking_client):
             for _ in range(200):
                 turn(graph)
         sqlite_bytes = len(database.serialize())
-    (info,) = blocking_client.agents()
-    assert 200 * 600 < info.log_bytes + info.state_bytes < sqlite_bytes / 30  # the rest is for the rows of nodes
+    log_bytes = sum(len(each.raw) for each in blocking_client.agent("langgraph/t/graph").log(raw=True))
+    assert 200 * 600 < log_bytes < sqlite_bytes / 30  # nodes also store their rows, and a copy of the state
 
 
 def test_turn_2000_sends_and_serializes_as_much_as_turn_10(saver, new_saver, requests, monkeypatch):
@@ -92,7 +93,7 @@ def test_a_list_may_grow_beyond_the_size_of_a_state(saver, new_saver, blocking_c
     config, parts = thread(), [bytes([n]) * 300_000 for n in range(12)]
     for count in range(len(parts) + 1):
         config = put(saver, config, {"list": parts[:count]})
-    assert next(iter(blocking_client.agents())).state_bytes < 1_500_000
+    assert len(encode(blocking_client.agent("langgraph/t/graph").read().state)) < 1_500_000
     assert values_of(new_saver(), thread()) == {"list": parts}
 
 

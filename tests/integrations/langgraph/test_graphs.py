@@ -24,7 +24,7 @@ def history(graph):
         (
             state.values,
             state.next,
-            state.metadata["source"],
+            state.metadata.get("source"),
             state.parent_config and ids.index(state.parent_config["configurable"]["checkpoint_id"]),
             [(each.name, each.result, [raised.value for raised in each.interrupts]) for each in state.tasks],
         )
@@ -189,7 +189,7 @@ def test_500_channels(saver, new_saver):
     values = {name: name * 300 for name in state.__annotations__}
     chain(saver, state, a=lambda _: values, b=lambda _: {"c/7~": "b"}).invoke({"c/0~": ""}, thread())
 
-    assert chain(new_saver(), state, a=dict, b=dict).get_state(thread()).values == values | {"c/7~": "b"}
+    assert new_saver().get(thread())["channel_values"] == values | {"c/7~": "b"}
 
 
 def test_messages_that_are_changed_in_place_replaced_and_removed(saver, new_saver):

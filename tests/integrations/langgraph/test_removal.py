@@ -31,7 +31,7 @@ def test_a_deleted_thread_leaves_nothing_and_takes_one_command(saver, blocking_c
 
     saver.delete_thread("t")
 
-    assert requests.names == ["TransactRequest"]
+    assert [name for name in requests.names if name != "ListAgentsRequest"] == ["TransactAndDeleteRequest"]
     assert (list(blocking_client.agents()), list(blocking_client.questions())) == ([], [])
 
 

@@ -75,9 +75,11 @@ async def aonce(
 ) -> JSON:
     """Do the same as `once`, in an async node. The effect may be a coroutine function."""
     task, loop = _task(), asyncio.get_running_loop()
-    return await task.connection.call(
-        lambda client: task.step(client, name, _on(loop, effect), args, _on(loop, on_ambiguous), on_failed)
-    )
+
+    async def work(client: Client) -> JSON:
+        return await task.step(client, name, _on(loop, effect), args, _on(loop, on_ambiguous), on_failed)
+
+    return await task.connection.call(work)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from tallystick import ops
 from tallystick._client import Client
-from tallystick._model.log import Consistency, Mutation, Operation
+from tallystick._model.log import Consistency, Mutation, Operation, OperationKind
 from tallystick._model.names import quote
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations.langgraph import checkpoints, reading, values, writes
@@ -198,8 +198,9 @@ async def _mutations(client: Client, history: History, kept: list[Entry]) -> Asy
             operations, before = await _restore(client, before, state)
             yield operations
             groups = await history.groups(client, entry.id, state)
-            # Those that came early are in the state and may be in the log too.
-            for operation in reversed(dict.fromkeys(writes.adding(entry.id, group) for group in reversed(groups))):
+            adding = [writes.adding(entry.id, group) for group in groups]
+            # A group that came early is found twice: in the state and in the log.
+            for operation in {each.path if each.kind is OperationKind.SET else each: each for each in adding}.values():
                 yield [operation, ops.delete("/writes")]
 
 
