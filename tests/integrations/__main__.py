@@ -20,12 +20,15 @@ import os
 import subprocess
 import sys
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NAMES = sorted(path.parent.name for path in HERE.glob("*/versions.toml"))
 BOTH_IN_CI = ("langgraph",)
+AT_ONCE = 2
+NO_TESTS = 5  # exit code of pytest
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")
 TYPING = ("mypy", "grpc-stubs", "types-protobuf")
 
@@ -55,7 +58,7 @@ def install(name, versions):
 
 
 def passes(name, versions, pytest_arguments, *, types):
-    print(f"== {name}, {versions} versions", flush=True)
+    """Installs and tests one environment, and prints its output at the end, since others run meanwhile."""
     try:
         python = install(name, versions)
     except subprocess.CalledProcessError:
@@ -66,10 +69,11 @@ def passes(name, versions, pytest_arguments, *, types):
         commands.append(["mypy", "--config-file", str(HERE / "mypy.ini"), "--cache-dir", f"{cache}/mypy"])
         commands[-1] += settings(name)["typed"]
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
-    codes = [
-        subprocess.run([python, "-m", *each], cwd=ROOT, env=environment, check=False).returncode for each in commands
-    ]
-    return not any(codes)
+    options = {"cwd": ROOT, "env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    done = [subprocess.run([python, "-m", *each], check=False, **options) for each in commands]
+    print(f"== {name}, {versions} versions\n" + "".join(each.stdout for each in done), end="", flush=True)
+    good = (0, NO_TESTS) if "--last-failed" in os.environ.get("PYTEST_ADDOPTS", "") else (0,)
+    return all(each.returncode in good for each in done)
 
 
 def main():
@@ -92,7 +96,10 @@ def main():
         for run in runs:
             print(install(*run))
         return 0
-    failed = [run for run in runs if not passes(*run, sys.argv[split + 1 :], types=not arguments.no_types)]
+    runs.sort(key=lambda run: run[0] not in BOTH_IN_CI)  # the longest first
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        results = list(pool.map(lambda run: passes(*run, sys.argv[split + 1 :], types=not arguments.no_types), runs))
+    failed = [run for run, has_passed in zip(runs, results, strict=True) if not has_passed]
     for name, versions in failed:
         print(f"FAILED {name}, {versions} versions")
     print(f"environments: {len(runs) - len(failed)} passed, {len(failed)} failed")
