@@ -84,8 +84,9 @@ def test_a_text_that_the_newest_mutation_replaced_is_in_no_row(deletes_checkpoin
 
 def test_leftovers_of_a_policy_are_removed():
     async def scenario(cluster, client):
-        agent = client.agent("a")
-        await agent.append(ops.set("/text", "planted"), checkpoint="keyed", metadata={"text": "planted"})
+        agent, file = client.agent("a"), await client.payloads.put(b"file")
+        changes = (ops.set("/text", file), ops.set("/text", "planted"))
+        await agent.append(*changes, checkpoint="keyed", metadata={"text": "planted"})
         await client.team().checkpoint("team")
         for _ in range(3):
             await agent.append(ops.set("/text", "new"))
@@ -93,8 +94,10 @@ def test_leftovers_of_a_policy_are_removed():
         assert [done.mutations async for done in client.retention.run()] == [3]
         await client.team().delete_checkpoint("team")
         assert await tables_with(cluster, "planted") == {"checkpoints", "kept_states"}
+        assert (await agent.compact(before=1)).checkpoints == 0
         done = await agent.compact(before=3)
         assert (done.mutations, done.checkpoints) == (0, 1)
+        assert await stored(cluster, client, file) == [False]
         assert await tables_with(cluster, "planted") == set()
 
     play(scenario)

@@ -113,10 +113,11 @@ def test_a_compacted_source(before):
 @pytest.mark.parametrize("compacted", [None, "main", "trial"])
 def test_a_branch_becomes_one_log(compacted):
     async def scenario(_, client):
-        agent = await written(client)
+        agent = await written(client, 3)
         await agent.pin("c1")
-        branch = await agent.fork("trial", at=3)
+        branch = await agent.fork("trial")
         await agent.checkpoint("after-the-fork")
+        await agent.append(ops.append("/said", 4), checkpoint="c4")
         unchanged = await branch.copy_to("unchanged")
         assert await seen(unchanged) == await seen(branch)
         await branch.append(ops.append("/said", "x"), checkpoint="own")
