@@ -1,7 +1,7 @@
 """Clients that `mixed` runs beside each other.
 
     newest.py use            the new client: all that was added since 0.1.0, once; extend it with each addition
-    newest.py merge          the new client while a node is old: merges as before
+    newest.py merge          the new client while a node is old: merges as before, and deletes nothing in a transaction
     newest.py watch FILE     the old client: watches a namespace from its beginning until a line comes in; FILE gets what
                              it was told of
 """
@@ -29,7 +29,7 @@ async def use() -> None:
         done = await agent.append(ops.set("/n", 1))
         assert done.revision.group
         (status, *_) = [each.status for each in await client.statuses() if each.status is not None]
-        assert status.cluster_version >= 2, status
+        assert status.cluster_version >= 3, status
         done = await agent.append(ops.increment("/n"), checkpoint="counted", metadata={"n": 2})
         assert done.checkpoint is not None and done.checkpoint.seq == done.seq
         for names in (["paid", "payer"], ["payer", "paid"]):
@@ -47,13 +47,33 @@ async def use() -> None:
         async with agent.lease() as lease:
             await lease.release(is_done=True)
         assert await merge_again(client.agent("merged-new")) == {"n": 1, "m": 1}
+        await remove_and_copy(client)
         await agent.append(ops.set("/last", True))
+
+
+async def remove_and_copy(client: tallystick.Client) -> None:
+    """The commands of peer version 3."""
+    agent = client.agent("thread/1")
+    for name in ("first", "second"):
+        await agent.append(ops.increment("/n"), checkpoint=name)
+    await agent.delete_checkpoint("first")
+    await agent.copy_to("thread/2")
+    async with client.transaction() as team:
+        team.agent(agent).delete()
+    assert await client.team("thread/").delete() == 1
 
 
 async def merge() -> None:
     """Merges are not recorded yet, so what was deleted since comes back, as in the old version."""
     async with tallystick.connect(ENDPOINTS, namespace=NAMESPACE, timeout_s=15) as client:
         assert await merge_again(client.agent("merged-old")) == {"n": 1, "gone": 1, "m": 1}
+        try:
+            async with client.transaction(timeout_s=3) as team:
+                team.agent("half").append(ops.set("/n", 1))
+                team.delete_prefix("merged-")
+        except tallystick.Unavailable as error:
+            assert error.reason is tallystick.Reason.BEHIND, error
+        assert await client.agent("half").get_state() == {} and await client.agent("merged-old").get_state()
 
 
 async def merge_again(agent: tallystick.Agent) -> object:

@@ -249,3 +249,15 @@ def test_everything_is_deleted_only_on_request_and_only_in_the_namespace():
             assert (await names(client), await names(other)) == ([], ["a"])
 
     play(scenario)
+
+
+def test_a_team_of_several_full_batches():
+    async def scenario(_, client):
+        for batch in range(21):
+            async with client.transaction() as team:
+                for number in range(100):
+                    team.agent(f"s/{batch}/{number}").append(ops.set("/n", 1))
+        assert await client.team("s/").delete() == 2100
+        assert await names(client) == []
+
+    play(scenario)

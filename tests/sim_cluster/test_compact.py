@@ -66,7 +66,7 @@ def test_a_text_that_the_newest_mutation_replaced_is_in_no_row(deletes_checkpoin
     async def scenario(cluster, client):
         agent, file = client.agent("a"), await client.payloads.put(b"file")
         await agent.append(ops.set("/text", "planted"), cause="planted", checkpoint="old", metadata={"planted": file})
-        await agent.append_many([Mutation.event("note", "planted") for _ in range(200)])
+        await agent.append_many([Mutation.event("note", ["planted", file]) for _ in range(200)])
         await agent.checkpoint("older", pending_calls=["planted"])
         assert await tables_with(cluster, "planted") == {"events", "checkpoints", "snapshots"}
         await agent.append(ops.set("/text", file), ops.set("/text", "new"), cause="planted", checkpoint="new")

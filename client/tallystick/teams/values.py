@@ -13,6 +13,7 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.log import Revision
+from tallystick._model.pickled import set_fields
 from tallystick.errors import Corrupt
 from tallystick.v1 import team_pb2
 
@@ -114,6 +115,8 @@ class Transacted:
     revision: Revision
     replayed: bool = False
     deleted: tuple[str, ...] = ()
+
+    __setstate__ = set_fields
 
 
 def _cursors(contexts: Iterable[team_pb2.TeamContext]) -> Mapping[str, Cursor]:

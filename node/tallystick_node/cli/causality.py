@@ -29,7 +29,7 @@ _COLUMNS = ("agent", "branch", "what", "read up to", "ends at")
 @click.argument("b", metavar="B@SEQ")
 @connection_options
 def compare(connection: Connection, a: str, b: str) -> None:
-    """Show whether one mutation happened before another, and why.
+    """Show whether one mutation happened before another. Also shows why.
 
     A mutation comes after everything that its writer had read, and after all earlier mutations of its log. Write a
     mutation as AGENT@SEQ, on a branch AGENT#BRANCH@SEQ; without @SEQ, the end of the log is meant.

@@ -67,7 +67,7 @@ def _row(made: Checkpoint) -> list[Text]:
 @branch_option
 @connection_options
 def pin(connection: Connection, name: str, checkpoint: str, branch: str) -> None:
-    """Pin a checkpoint, so that retention keeps it and its state."""
+    """Make retention keep a checkpoint and its state."""
     asyncio.run(set_pin(connection, name, checkpoint, branch, is_pinned=True))
 
 

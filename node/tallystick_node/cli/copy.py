@@ -18,7 +18,10 @@ from tallystick_node.cli.printable import printable
 @branch_option
 @connection_options
 def copy(connection: Connection, name: str, new_name: str, branch: str) -> None:
-    """Copy an agent's state, history and checkpoints to a new, independent agent."""
+    """Copy an agent with its history.
+
+    The new agent has the state, mutations and checkpoints of one branch, and is independent of it.
+    """
     asyncio.run(copy_agent(connection, name, branch, new_name))
 
 

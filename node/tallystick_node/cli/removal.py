@@ -24,7 +24,10 @@ from tallystick_node.cli.printable import printable
 def delete_checkpoint(
     connection: Connection, name: str, checkpoints: tuple[str, ...], missing_ok: bool, yes: bool, branch: str
 ) -> None:
-    """Delete checkpoints with their metadata, all or none. The mutations stay until `agent compact`."""
+    """Delete checkpoints, all or none.
+
+    Their metadata goes with them. The mutations stay until `agent compact`.
+    """
     if not yes:
         confirm(f"{pluralize(len(set(checkpoints)), 'checkpoint')} of agent {name}")
     asyncio.run(delete_checkpoints(connection, name, branch, checkpoints, missing_ok=missing_ok))
@@ -54,9 +57,9 @@ async def delete_checkpoints(
 @branch_option
 @connection_options
 def compact(connection: Connection, name: str, before: int | None, yes: bool, branch: str) -> None:
-    """Remove an agent's old mutations and checkpoints now. Its state and pinned checkpoints stay.
+    """Remove an agent's old history now.
 
-    If the retention policy names an archive, the history is written there first.
+    Its state and pinned checkpoints stay. If the retention policy names an archive, the history is written there first.
     """
     if not yes:
         confirm(f"the history of agent {name}" + (f" before seq {before}" if before is not None else ""))

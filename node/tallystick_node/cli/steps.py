@@ -35,7 +35,7 @@ _STYLES = {StepStatus.BEGUN: "yellow", StepStatus.COMPLETED: "green", StepStatus
 @branch_option
 @connection_options
 def show_steps(connection: Connection, name: str, branch: str, status: str | None, limit: int) -> None:
-    """List an agent's steps by name, each with its newest attempt. With --json: JSON Lines."""
+    """List an agent's steps by name. Shows each with its newest attempt. With --json: JSON Lines."""
     asyncio.run(_show(connection, name, branch, status, limit))
 
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tallystick_node.consensus.members import FIRST_GROUP, NEWEST_VERSION, Members, decode_members
+from tallystick_node.consensus.members import FIRST_GROUP, FIRST_VERSION, NEWEST_VERSION, Members, decode_members
 from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.proposals import Applied
 from tallystick_node.consensus.replica import Replica
@@ -16,7 +16,7 @@ from tallystick_node.storage.journal.journal import Journal
 from tests.unit.consensus.helpers import FOLDER, TUNING, Group, Member, RecordingMachine, accepted, voters
 from tests.unit.consensus.test_members import ADD, PROMOTE, REMOVE, change, decide, learner
 
-OLD = NEWEST_VERSION - 1
+OLD = FIRST_VERSION
 
 
 def used(group: Group) -> dict[str, tuple[int, int]]:
@@ -62,6 +62,18 @@ def test_a_cluster_in_use_is_raised_when_the_last_member_is_new_and_keeps_its_gr
         group.versions[name] = NEWEST_VERSION
         group.wait(0.5)
     assert set(used(group).values()) == {(NEWEST_VERSION, FIRST_GROUP)}
+
+
+def test_a_cluster_uses_the_version_of_its_oldest_member_and_keeps_its_id_for_effects() -> None:
+    group = old_cluster()
+    (oldest, *_) = sorted("abc", key=lambda name: name in group.leaders())
+    effects_ids = set()
+    for version in range(OLD + 1, NEWEST_VERSION + 1):
+        group.versions = {**dict.fromkeys("abc", NEWEST_VERSION), oldest: version}
+        group.wait(1.0)
+        assert set(used(group).values()) == {(version, FIRST_GROUP)}
+        effects_ids |= {member.replica.effects_id for member in group.members.values()}
+    assert len(effects_ids) == 1
 
 
 def test_the_cluster_gets_one_id_for_the_effects_of_steps_and_keeps_it() -> None:

@@ -22,17 +22,17 @@ def test_states_that_stay_are_made_one_of_the_other(tmp_path: Path, monkeypatch:
         pin = PinCheckpoint(START_MS, target(), f"c{seq}", is_pinned=True)
         apply_each(database, append([set_op("/n", str(seq))]), checkpoint(f"c{seq}"), pin)
     replayed = 0
-    replay = rebuild._replay
+    replay = rebuild.apply_row
 
-    def counted(*args: object) -> None:
+    def counted(*args: object) -> bytes:
         nonlocal replayed
         replayed += 1
-        replay(*args)  # type: ignore[arg-type]
+        return replay(*args)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(rebuild, "_replay", counted)
+    monkeypatch.setattr(rebuild, "apply_row", counted)
     hash_ = database.reads.mutations(target(), COUNT - 1, 1).items[0].hash
     (done,) = apply_each(database, CompactLog(START_MS, target(), COUNT + 1, hash_, "keeper"))
     assert isinstance(done.outcome, CompactResult) and done.outcome.anchor_seq == COUNT - 1
-    assert replayed <= COUNT
+    assert 0 < replayed <= COUNT
     verify(database._sql)
     database.close()
