@@ -91,7 +91,7 @@ def _conditions(texts: Sequence[str]) -> dict[str, JSON]:
 def show_states(
     connection: Connection, name: str, points: Sequence[str], paths: Sequence[str], last: int | None, branch: str
 ) -> None:
-    """Show an agent's states at several points, one on each line.
+    """Show an agent's states at several points.
 
     A POINT is a seq or the name of a checkpoint; write checkpoint:NAME if that is a number. With --json: JSON Lines.
     """
