@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from datetime import datetime
 from typing import TypeVar
 
@@ -39,6 +39,7 @@ from tallystick_node.cli.output import (
 )
 from tallystick_node.cli.printable import one_line, printable
 from tallystick_node.cli.removal import compact, delete_checkpoint, delete_team
+from tallystick_node.cli.states import Parts, list_states, part_options, parts, show_states
 from tallystick_node.cli.steps import end_step, show_steps
 from tallystick_node.cli.units import parse_time
 
@@ -54,15 +55,23 @@ def agent() -> None:
 @agent.command("list")
 @click.option("--prefix", default="", help="Agent name prefix.")
 @click.option("--limit", type=_LIMIT, default=1000, show_default=True, help="Maximum number of agents.")
+@click.option("--after", default="", metavar="AGENT", help="Only names that sort after this one.")
+@click.option("--states", is_flag=True, help="Show the newest states instead; --path and --last imply it.")
+@part_options
 @connection_options
-def list_agents(connection: Connection, prefix: str, limit: int) -> None:
-    """List agents. With --json: JSON Lines."""
-    asyncio.run(_list(connection, prefix, limit))
+def list_agents(
+    connection: Connection, prefix: str, limit: int, after: str, states: bool, paths: Sequence[str], last: int | None
+) -> None:
+    """List agents; with --path, those that have it. With --json: JSON Lines."""
+    if states or paths or last is not None:
+        asyncio.run(list_states(connection, prefix, after, limit, parts(paths, last)))
+    else:
+        asyncio.run(_list(connection, prefix, limit, after))
 
 
-async def _list(connection: Connection, prefix: str, limit: int) -> None:
+async def _list(connection: Connection, prefix: str, limit: int, after: str) -> None:
     async with connection.open() as client:
-        infos, more = await _take(client.agents(prefix=prefix), limit)
+        infos, more = await _take(client.agents(prefix=prefix, after=after), limit)
     if connection.as_json:
         for info in infos:
             write_json(json_records.agent_info(info), indent=False)
@@ -231,23 +240,38 @@ async def _delete(connection: Connection, name: str, *, yes: bool) -> None:
 @click.option("--at-seq", type=click.IntRange(0), help="Seq of a mutation: the state after it.")
 @click.option("--at-checkpoint", metavar="NAME", help="Name of a checkpoint: the state at it.")
 @click.option("--at-time", metavar="TIME", help='The state at this time: ISO 8601, UTC by default, or "10m ago".')
+@part_options
 @branch_option
 @connection_options
 def show(
-    connection: Connection, name: str, at_seq: int | None, at_checkpoint: str | None, at_time: str | None, branch: str
+    connection: Connection,
+    name: str,
+    at_seq: int | None,
+    at_checkpoint: str | None,
+    at_time: str | None,
+    paths: Sequence[str],
+    last: int | None,
+    branch: str,
 ) -> None:
     """Show an agent's state, now or at an earlier point."""
     if sum(at is not None for at in (at_seq, at_checkpoint, at_time)) > 1:
         raise click.UsageError("use only one of --at-seq, --at-checkpoint and --at-time")
     time = None if at_time is None else parse_time(at_time)
-    asyncio.run(_show(connection, name, branch, at_seq, at_checkpoint, time))
+    asyncio.run(_show(connection, name, branch, at_seq, at_checkpoint, time, parts(paths, last)))
 
 
 async def _show(
-    connection: Connection, name: str, branch: str, seq: int | None, checkpoint: str | None, time: datetime | None
+    connection: Connection,
+    name: str,
+    branch: str,
+    seq: int | None,
+    checkpoint: str | None,
+    time: datetime | None,
+    wanted: Parts | None = None,
 ) -> None:
     async with connection.open() as client:
-        snapshot = await client.agent(name, branch=branch).read(seq=seq, checkpoint=checkpoint, time=time)
+        handle = client.agent(name, branch=branch)
+        snapshot = await handle.read(seq=seq, checkpoint=checkpoint, time=time, **(wanted or Parts()))
     if connection.as_json:
         write_json({"agent": name, "branch": branch, **json_records.snapshot(snapshot)})
         return
@@ -262,6 +286,7 @@ async def _show(
 
 
 for _command in (
+    show_states,
     show_diff,
     compare,
     changed,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Unpack
 
 import click
 from rich.text import Text
@@ -13,6 +14,7 @@ from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
 from tallystick_node.cli.printable import printable
+from tallystick_node.cli.states import Filters, filter_options
 
 _WIDTH = 80
 _COLUMNS = ("checkpoint", "seq", "step", "made", "by", "pinned", "pending", "metadata")
@@ -23,18 +25,19 @@ _COLUMNS = ("checkpoint", "seq", "step", "made", "by", "pinned", "pending", "met
 @click.option(
     "--limit", type=click.IntRange(1, 100_000), default=1000, show_default=True, help="Maximum number of checkpoints."
 )
+@filter_options
 @branch_option
 @connection_options
-def list_checkpoints(connection: Connection, name: str, branch: str, limit: int) -> None:
+def list_checkpoints(connection: Connection, name: str, branch: str, limit: int, **filters: Unpack[Filters]) -> None:
     """List an agent's checkpoints, oldest first. With --json: JSON Lines."""
-    asyncio.run(_list(connection, name, branch, limit))
+    asyncio.run(_list(connection, name, branch, limit, filters))
 
 
-async def _list(connection: Connection, name: str, branch: str, limit: int) -> None:
+async def _list(connection: Connection, name: str, branch: str, limit: int, filters: Filters) -> None:
     made: list[Checkpoint] = []
     more = False
     async with connection.open() as client:
-        async for checkpoint in client.agent(name, branch=branch).checkpoints():
+        async for checkpoint in client.agent(name, branch=branch).checkpoints(limit=limit + 1, **filters):
             more = len(made) == limit
             if more:
                 break
