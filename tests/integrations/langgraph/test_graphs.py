@@ -1,14 +1,17 @@
-"""Real graphs give the same results and histories as with LangGraph's saver in memory."""
+"""Real graphs give the same results and histories as with LangGraph's SQLite saver."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
+import json
 import uuid
+from importlib import metadata
 from typing import TypedDict
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
-from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
@@ -62,6 +65,8 @@ def time_travel(saver, run, state=Log):
 
 
 def time_travel_with_a_delta_channel(saver, run):
+    if metadata.version("langgraph").startswith("1.2."):
+        pytest.skip("this LangGraph replays the writes of other forks, with any saver")
     return time_travel(saver, run, delta_state(4))
 
 
@@ -129,7 +134,7 @@ def functional_api(saver, run):
         functional_api,
     ],
 )
-def test_the_same_as_in_memory(saver, scenario, durability):
+def test_the_same_as_with_sqlite(saver, scenario, durability):
     def run(graph, given, config):
         result = graph.invoke(given, config, durability=durability)
         if isinstance(result, dict) and "__interrupt__" in result:
@@ -137,10 +142,21 @@ def test_the_same_as_in_memory(saver, scenario, durability):
         return result
 
     graph, results = scenario(saver, run)
-    reference, expected = scenario(InMemorySaver(), run)
+    with SqliteSaver.from_conn_string(":memory:") as sqlite:
+        reference, expected = scenario(sqlite, run)
+        assert results == expected
+        assert history(graph) == history(reference)
 
-    assert results == expected
-    assert history(graph) == history(reference)
+
+def test_an_older_state_is_the_same_by_its_config_and_in_the_history(saver):
+    graph = chain(saver, a=say("a"))
+    graph.invoke({"log": ["x"]}, thread())
+    listed = list(graph.get_state_history(thread()))
+    loaded = [graph.get_state(each.config) for each in listed]
+
+    assert loaded == listed
+    for stored in (copy.deepcopy(loaded[1].config), json.loads(json.dumps(loaded[1].config))):
+        assert graph.invoke({"log": ["y"]}, stored) == {"log": ["x", "y", "a"]}
 
 
 async def test_async_and_blocking_calls_share_a_thread(async_saver):

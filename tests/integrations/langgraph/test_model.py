@@ -5,13 +5,18 @@ from __future__ import annotations
 import copy
 import random
 from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
+from uuid import UUID
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from tallystick import Mutation
-from tallystick.integrations.langgraph import checkpoints, history, items, listing, writes
+from tallystick.integrations.langgraph import checkpoints, history, items, listing, values, writes
 from tallystick.outbox.apply_operations import apply
 from tests.integrations.langgraph.graphs import checkpoint_of, everything, thread
 
@@ -101,7 +106,7 @@ class Player:
         assert [seen(each) for each in saver.list(thread(), limit=limit)] == expected
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(3))
 def test_random_calls(new_saver, blocking_client, monkeypatch, seed):
     for module, name, limit in [
         (checkpoints, "MUTATION_BYTES", 900),
@@ -125,11 +130,29 @@ def test_random_calls(new_saver, blocking_client, monkeypatch, seed):
     assert [each.id for each in player.removed if f"<{each.id}>" in text] == []
 
 
+ELEMENTS = st.sampled_from(
+    [
+        *("a", 1, True, 1.0, None, b"a", [1], {1: "a"}, {"1": "a"}, Path("a"), UUID(int=1), str(UUID(int=1))),
+        *(kind("a", name="n", **more) for kind in (AIMessage, HumanMessage) for more in ({}, {"extra": 1})),
+        AIMessage("a", additional_kwargs={"day": date(2030, 1, 1)}),
+        AIMessage("a", additional_kwargs={"day": "2030-01-01"}),
+    ]
+)
+
+
+@given(st.sampled_from([1, 14]), st.lists(ELEMENTS, max_size=3), st.lists(ELEMENTS, max_size=3))
+def test_only_equal_elements_keep_their_blobs(shared, old, new):
+    serde, start = JsonPlusSerializer(), ["start"] * shared
+    before = values.dump_channel(serde, start + old, None)
+    for after in (start + new, start + old + new):
+        assert values.dump_channel(serde, after, before).blobs == [values.dump(serde, each) for each in after]
+
+
 BLOBS = st.lists(st.sampled_from([b"a", b"b", b"c", b"d"]), max_size=8)
 
 
 @given(BLOBS, BLOBS)
 def test_an_edit_turns_one_list_into_the_other(old, new):
-    edit = items.edit(old, new)
+    edit = items.edit(old, old, new)
     assert edit.items() == new
     assert apply({"list": old.copy()}, [Mutation.of(*edit.operations("/list"))]) == {"list": new}

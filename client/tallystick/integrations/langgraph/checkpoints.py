@@ -130,7 +130,7 @@ def _edits(old: Mapping[str, Channel], new: Mapping[str, Value]) -> dict[str, it
         if name not in old:
             edits[name] = items.replacement((), value.blobs)
         elif value is not old[name].value:
-            edits[name] = items.edit(old[name].items, value.blobs)
+            edits[name] = items.edit(old[name].items, old[name].value.blobs, value.blobs)
     size_bytes = sum(channel.size_bytes for name, channel in old.items() if name in new)
     if size_bytes <= STATE_BYTES and sum(edit.count for edit in edits.values()) <= _OPERATIONS:
         return edits

@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import CheckpointMetadata
 
 from tallystick.integrations.langgraph.names import Place
 
-FORK: Final = "__tallystick_fork"
-"""In the config of an older checkpoint: its id and that of the newest one. LangGraph hands it back with each `put`."""
+
+class OlderId(str):
+    """The id of an older checkpoint that was loaded, with the id of the one that was the newest then.
+
+    LangGraph hands it back as the parent of the next checkpoint, which shows that a fork is intended. A further key
+    would do that too, but programs compare configs.
+    """
+
+    newest: str
 
 
-def config_of(place: Place, checkpoint_id: str, *, newest: str | None = None) -> RunnableConfig:
-    """Return the config of a checkpoint. With `newest`, a child of it may be stored while that one is the newest."""
-    configurable = {"thread_id": place.thread_id, "checkpoint_ns": place.ns, "checkpoint_id": checkpoint_id}
-    return {"configurable": configurable if newest is None else {**configurable, FORK: [checkpoint_id, newest]}}
+def parent_id(checkpoint_id: str, newest: str) -> str:
+    """Return an id for a config, so that a child of the checkpoint may be stored while `newest` is the newest one."""
+    if checkpoint_id == newest:
+        return checkpoint_id
+    older = OlderId(checkpoint_id)
+    older.newest = newest
+    return older
+
+
+def config_of(place: Place, checkpoint_id: str) -> RunnableConfig:
+    """Return the config of a checkpoint."""
+    return {"configurable": {"thread_id": place.thread_id, "checkpoint_ns": place.ns, "checkpoint_id": checkpoint_id}}
 
 
 def checkpoint_id_of(config: RunnableConfig | None) -> str:
@@ -28,9 +42,8 @@ def checkpoint_id_of(config: RunnableConfig | None) -> str:
 def rule_of(config: RunnableConfig, metadata: CheckpointMetadata) -> Callable[[str], bool]:
     """Return whether a checkpoint may be stored while one with an id is the newest; "" stands for none."""
     configurable, parent = config["configurable"], checkpoint_id_of(config)
-    forked, seen = configurable.get(FORK) or (None, None)
-    if forked == parent:
-        return lambda newest: newest == seen
+    if isinstance(older := configurable.get("checkpoint_id"), OlderId):
+        return lambda newest: newest == older.newest
     # LangGraph takes the parent of a copy, and that of a subgraph that is replayed, from other calls than `get_tuple`.
     is_fork = metadata.get("source") == "fork" or configurable.get("__pregel_replay_state") is not None
     if parent:

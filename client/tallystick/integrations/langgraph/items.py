@@ -91,10 +91,11 @@ class Edit:
         return found
 
 
-def edit(old: list[Item], new: list[bytes]) -> Edit:
+def edit(old: list[Item], old_blobs: list[bytes], new: list[bytes]) -> Edit:
     """Return a change that keeps the items which the new list still has."""
-    if new[: len(old)] == old:
-        return Edit(old, [Added(new[len(old) :])] if len(new) > len(old) else [])
+    count = len(old_blobs)
+    if new[:count] == old_blobs:
+        return Edit(old, [Added(new[count:])] if len(new) > count else [])
     return Edit(steps=_steps(old, new))
 
 

@@ -10,7 +10,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import WRITES_IDX_MAP, BaseCheckpointSaver, CheckpointTuple
 
 from tallystick.errors import Invalid
-from tallystick.integrations.langgraph.configs import FORK, checkpoint_id_of
+from tallystick.integrations.langgraph.configs import checkpoint_id_of, parent_id
 
 T = TypeVar("T")
 
@@ -109,7 +109,9 @@ async def _copy_namespace(old: Saver, new: Saver, where: dict[str, Any], ids: Se
 
 async def _put(new: Saver, where: dict[str, Any], found: CheckpointTuple, last: CheckpointTuple | None) -> None:
     parent, newest = checkpoint_id_of(found.parent_config), "" if last is None else last.checkpoint["id"]
-    config: RunnableConfig = {"configurable": {**where, "checkpoint_id": parent or None, FORK: [parent, newest]}}
+    config: RunnableConfig = {
+        "configurable": {**where, "checkpoint_id": parent_id(parent, newest) if parent or newest else None}
+    }
     before = last.checkpoint["channel_versions"] if last is not None and parent == newest else {}
     # Each value counts as changed: SQLite's saver also stores one that was changed in place, with its old version.
     changed = {

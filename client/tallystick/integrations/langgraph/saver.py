@@ -26,7 +26,7 @@ from tallystick._client import Client
 from tallystick.errors import Invalid
 from tallystick.integrations._connection import Connected, Connection, Store, Work
 from tallystick.integrations.langgraph import checkpoints, interrupts, reading, refusals, removal, values
-from tallystick.integrations.langgraph.configs import FORK, checkpoint_id_of, config_of, rule_of
+from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, parent_id, rule_of
 from tallystick.integrations.langgraph.listing import Listing
 from tallystick.integrations.langgraph.names import PREFIX, Names, Place
 from tallystick.integrations.langgraph.reading import Found
@@ -80,12 +80,12 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             Invalid: it has objects of a class that is not in `allowed_types`.
         """
         place = self._place(config)
-        return self._loaded(place, config, self._connection.run(self._get(place, config)))
+        return self._loaded(place, self._connection.run(self._get(place, config)))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Do the same as `get_tuple`."""
         place = self._place(config)
-        return self._loaded(place, config, await self._connection.call(self._get(place, config)))
+        return self._loaded(place, await self._connection.call(self._get(place, config)))
 
     def list(
         self,
@@ -267,17 +267,15 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             refusals.begin_run()
         return lambda client: reading.get(client, self._cache, place.agent, checkpoint_id_of(config))
 
-    def _loaded(self, place: Place, config: RunnableConfig, found: Found | None) -> CheckpointTuple | None:
+    def _loaded(self, place: Place, found: Found | None) -> CheckpointTuple | None:
         if found is None:
             return None
         loaded = self._tuple(place, found)
         for name, channel in found.channels.items():
-            if channel.value.is_list and not channel.value.fingerprints:
-                keys = values.fingerprints(self.serde, loaded.checkpoint["channel_values"][name])
-                channel.value = replace(channel.value, fingerprints=keys)
-        if found.id != found.newest or FORK in config["configurable"]:
-            return loaded._replace(config=config_of(place, found.id, newest=found.newest))
-        return loaded
+            if channel.value.is_list and channel.value.fingerprint is None:
+                packed = values.fingerprint(self.serde, loaded.checkpoint["channel_values"][name])
+                channel.value = replace(channel.value, fingerprint=packed)
+        return loaded._replace(config=config_of(place, parent_id(found.id, found.newest)))
 
     def _tuple(self, place: Place, found: Found) -> CheckpointTuple:
         serde = self.serde

@@ -1,12 +1,12 @@
 """LangGraph's values as bytes, called blobs here. A list has one blob for each element.
 
-Nodes of a graph may change a message in place, so neither its identity nor its id shows that it is stored already. Its
-fingerprint does: the packed fields, which cost a fraction of what the serializer needs.
+Nodes of a graph may change a message in place, so neither its identity nor its id shows that it is stored already. The
+fingerprint of its list does: the fields of all elements, packed in one call at a fraction of the serializer's cost.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sized
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -21,7 +21,8 @@ from langgraph.checkpoint.serde.event_hooks import SerdeEvent, register_serde_ev
 from tallystick.errors import Invalid
 
 _ONLY_PLAIN: Final = (
-    ormsgpack.OPT_PASSTHROUGH_DATACLASS
+    ormsgpack.OPT_NON_STR_KEYS
+    | ormsgpack.OPT_PASSTHROUGH_DATACLASS
     | ormsgpack.OPT_PASSTHROUGH_DATETIME
     | ormsgpack.OPT_PASSTHROUGH_ENUM
     | ormsgpack.OPT_PASSTHROUGH_SUBCLASS
@@ -34,11 +35,11 @@ _blocked: ContextVar[set[tuple[str, str]] | None] = ContextVar("blocked", defaul
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """The value of a channel: one blob, or those of a list's elements with the fingerprints that are known."""
+    """The value of a channel: one blob, or those of a list's elements with their fingerprint, if that is known."""
 
     is_list: bool
     blobs: list[bytes]
-    fingerprints: Iterable[bytes | None] = ()
+    fingerprint: bytes | None = None
 
 
 def dump(serde: SerializerProtocol, value: object) -> bytes:
@@ -58,11 +59,15 @@ def dump_channel(serde: SerializerProtocol, value: object, before: Value | None)
     if type(value) is not list or (value and isinstance(value[0], int | float)):  # numbers are smaller than a blob
         return Value(is_list=False, blobs=[dump(serde, value)])
     elements = value.copy()
-    keys = fingerprints(serde, elements)
-    known = dict(zip(before.fingerprints, before.blobs, strict=False)) if before is not None else {}
-    known.pop(None, None)
-    blobs = [known.get(key) or dump(serde, element) for key, element in zip(keys, elements, strict=True)]
-    return Value(is_list=True, blobs=blobs, fingerprints=keys)
+    new = fingerprint(serde, elements)
+    if new is None or before is None or before.fingerprint is None:
+        blobs = [dump(serde, element) for element in elements]
+    elif new.startswith(memoryview(before.fingerprint)[_header_bytes(before.blobs) :], _header_bytes(elements)):
+        blobs = before.blobs + [dump(serde, element) for element in elements[len(before.blobs) :]]
+    else:
+        known = dict(zip(_parts(before.fingerprint), before.blobs, strict=True))
+        blobs = [known.get(part) or dump(serde, each) for part, each in zip(_parts(new), elements, strict=True)]
+    return Value(is_list=True, blobs=blobs, fingerprint=new)
 
 
 def load_channel(serde: SerializerProtocol, value: Value) -> Any:
@@ -70,21 +75,29 @@ def load_channel(serde: SerializerProtocol, value: Value) -> Any:
     return [load(serde, blob) for blob in value.blobs] if value.is_list else load(serde, value.blobs[0])
 
 
-def fingerprints(serde: SerializerProtocol, elements: list[Any]) -> list[bytes | None]:
-    """Return bytes that are equal only for equal elements; None where only their blobs can be compared."""
-    is_message = {kind: issubclass(kind, BaseMessage) for kind in set(map(type, elements))}
-    found: list[bytes | None] = []
-    for element in elements:
-        kind = type(element)
-        if is_message[kind]:
-            plain = [kind.__module__, kind.__qualname__, element.__dict__, element.__pydantic_extra__]
-        else:
-            plain = [element]
-        try:
-            found.append(ormsgpack.packb(plain, option=_ONLY_PLAIN))
-        except TypeError:  # encrypted blobs differ each time
-            found.append(b"\0" + dump(serde.serde, element) if isinstance(serde, EncryptedSerializer) else None)
-    return found
+def fingerprint(serde: SerializerProtocol, elements: list[Any]) -> bytes | None:
+    """Return a MessagePack array whose items are equal only for equal elements; None if they cannot be packed."""
+    names = {kind: f"{kind.__module__}.{kind.__qualname__}" for kind in set(map(type, elements))}
+    messages = {kind: name for kind, name in names.items() if issubclass(kind, BaseMessage)}
+    plain = [
+        [name, each.__dict__, each.__pydantic_extra__] if (name := messages.get(type(each))) else [each]
+        for each in elements
+    ]
+    stable = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # encrypted blobs differ each time
+    try:
+        return ormsgpack.packb(plain, default=lambda other: ormsgpack.Ext(0, dump(stable, other)), option=_ONLY_PLAIN)
+    except TypeError:
+        return None
+
+
+def _header_bytes(array: Sized) -> int:
+    return 1 if len(array) < 2**4 else 3 if len(array) < 2**16 else 5
+
+
+def _parts(packed: bytes) -> list[bytes]:
+    """Return the fingerprint of each element."""
+    parts = ormsgpack.unpackb(packed, ext_hook=ormsgpack.Ext, option=ormsgpack.OPT_NON_STR_KEYS)
+    return [ormsgpack.packb(part, option=_ONLY_PLAIN) for part in parts]
 
 
 @contextmanager
