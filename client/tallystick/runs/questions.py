@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Final
 from tallystick import ops
 from tallystick._agent_list import list_agents
 from tallystick._model.events import MutationEvent
-from tallystick._model.json import JSON, JSONLike, check_text, encode
+from tallystick._model.json import JSON, JSONLike, encode
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
+from tallystick._model.question_names import prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._watch import current_revision, watch
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.runs.question import QUESTION_BYTES, Question, check_answer
-from tallystick.runs.values import digest_of
 from tallystick.v1 import state_pb2
 
 if TYPE_CHECKING:
@@ -201,12 +201,6 @@ def _asked(event: MutationEvent) -> Question | None:
     """Return the question that an event stores, or None."""
     stored = event.mutation.operations[0].value if event.mutation.seq == 1 and event.mutation.operations else None
     return Question.from_json(stored) if isinstance(stored, dict) else None
-
-
-def prefix_of_questions(agent: str | None) -> str:
-    """Return the name prefix of the agents that hold the questions of an agent, or of all agents."""
-    check_text(agent=agent)
-    return QUESTIONS if agent is None else f"{QUESTIONS}{digest_of(agent)}/"
 
 
 def question_log(agent: str, question_id: str) -> str:

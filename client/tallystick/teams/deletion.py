@@ -9,11 +9,14 @@ from typing import Final
 from tallystick._agent_list import list_agents
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
+from tallystick._model.question_names import prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick.errors import TallystickError
-from tallystick.runs.questions import prefix_of_questions
 from tallystick.v1 import team_pb2
+
+_LISTED_SINGLY: Final = 4
+"""Up to this number of agents, the questions of each are listed. For more, those of the namespace are listed once."""
 
 
 async def delete_team(calls: Calls, request: team_pb2.DeleteTeamRequest, timeout_s: float | None) -> int:
@@ -49,10 +52,6 @@ async def forget_deleted(
                 namespace=namespace, prefix=prefix, idempotency_key=calls.key(None), actor=actor
             )
             await delete_team(calls, request, timeout_s)
-
-
-_LISTED_SINGLY: Final = 4
-"""Up to this number of agents, the questions of each are listed. For more, those of the namespace are listed once."""
 
 
 async def _with_questions(calls: Calls, namespace: str, prefixes: set[str], timeout_s: float | None) -> list[str]:

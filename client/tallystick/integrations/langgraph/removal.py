@@ -18,13 +18,14 @@ from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.log import Consistency, Mutation, Operation, OperationKind
 from tallystick._model.names import quote
+from tallystick._model.question_names import prefix_of_questions
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations.langgraph import checkpoints, reading, values, writes
 from tallystick.integrations.langgraph.checkpoints import Serialized
 from tallystick.integrations.langgraph.history import Changed, Entry, History
 from tallystick.integrations.langgraph.names import KEPT, Names, effects_agent, whole
 from tallystick.integrations.langgraph.state import Newest, State, channels_of, id_of, newest_of, run_path
-from tallystick.runs.questions import prefix_of_questions, question_log
+from tallystick.runs.questions import question_log
 
 _BATCH_BYTES: Final = 512 * 1024
 _BATCH_MUTATIONS: Final = 500
