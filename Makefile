@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo test test-long test-integrations test-wheel test-deploy test-image sim guards released lint format proto check-generated bench bench-peers bench-libraries chaos power fuzz clean
+.PHONY: setup demo test test-long test-integrations test-wheel test-deploy test-image sim guards released lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -73,8 +73,13 @@ bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes 
 	$(BIN)/python -m tests.bench $(BENCH_FLAGS)
 	$(BIN)/python -m tests.bench --contexts $(BENCH_FLAGS)
 
-bench-peers: setup   ## the same work on Tallystick and etcd, in turns; needs etcd-server; WRITE=1, QUICK=1, ONLY=writes
-	$(BIN)/python -m tests.bench.peers $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
+LANGGRAPH = $$($(BIN)/python -m tests.integrations langgraph --versions newest --install)
+bench-peers: setup   ## in turns with etcd, and with LangGraph's savers; needs etcd-server and postgresql; WRITE=1, QUICK=1, ONLY=writes, SAVERS=pairs-1
+	$(if $(SAVERS),,$(BIN)/python -m tests.bench.peers $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY)))
+	$(if $(ONLY),,$(LANGGRAPH) -m tests.bench.savers $(BENCH_FLAGS) $(if $(SAVERS),--only $(SAVERS)))
+
+savers-table: setup   ## LangGraph's savers under faults, for docs/integrations/savers.md; needs postgresql; WRITE=1
+	$(LANGGRAPH) -m tests.bench.savers.table $(if $(WRITE),--write)
 
 LIBRARIES ?= build/libraries
 bench-libraries:   ## one agent with Tallystick, DBOS and LangGraph, killed and continued, in an environment of its own
