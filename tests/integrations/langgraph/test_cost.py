@@ -69,6 +69,26 @@ def test_turn_2000_sends_and_serializes_as_much_as_turn_10(saver, new_saver, req
     assert cost[2000][2] < cost[10][2] + 100
 
 
+def test_a_known_thread_is_not_downloaded_or_deserialized_again(saver, new_saver, requests, monkeypatch):
+    tool_call = AIMessage("", tool_calls=[{"name": "f", "args": {"n": [1]}, "id": "1"}], extra="field")
+    config = put(saver, thread(), {"messages": [tool_call, *messages(50)]})
+    changed = values_of(saver, thread())["messages"]
+    config = put(saver, config, {"messages": [*changed, *messages(1, first=50)]})
+    expected = values_of(new_saver(), thread())["messages"]
+    changed[0].tool_calls[0]["args"]["n"].append("not stored")
+    loaded, load = [], saver.serde.loads_typed
+    monkeypatch.setattr(saver.serde, "loads_typed", lambda data: loaded.append(data) or load(data))
+    requests.clear()
+
+    again = values_of(saver, thread())["messages"]
+
+    assert [each.__getstate__() for each in again] == [each.__getstate__() for each in expected]
+    assert len(loaded) == 3  # the checkpoint, its metadata, and the new message
+    assert len(requests) == 1 and "/token" in str(requests[0])
+    put(new_saver(), config, {"messages": messages(1)})
+    assert values_of(saver, thread()) == {"messages": messages(1)}
+
+
 def test_a_window_of_messages_sends_only_the_new_one(saver, requests):
     config = put(saver, thread(), {"messages": messages(100)})
     requests.clear()

@@ -8,12 +8,13 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from uuid import UUID, uuid4
 
 import pytest
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import interrupt
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, create_model
 
 from tallystick import Invalid
 from tests.integrations.langgraph.graphs import chain, delta_state, everything, put, say, thread, values_of
@@ -47,6 +48,18 @@ def test_other_classes_are_not_created_and_the_error_says_what_to_add(saver, new
     assert values_of(new_saver(serde=JsonPlusSerializer(allowed_msgpack_modules=True)), thread()) == values
 
 
+def test_the_default_of_a_new_field_is_stored_with_the_next_change(new_saver, monkeypatch):
+    saver = new_saver(allowed_types=[Order])
+    config = put(saver, thread(), {"orders": [Order(item="tea")]})
+    newer = create_model("Order", __module__=__name__, item=str, key=(UUID, Field(default_factory=uuid4)))
+    monkeypatch.setitem(globals(), "Order", newer)
+    orders = values_of(saver, thread())["orders"]
+
+    put(saver, config, {"orders": [*orders, "more"]})
+
+    assert values_of(new_saver(allowed_types=[newer]), thread())["orders"] == [*orders, "more"]
+
+
 def test_writes_of_a_delta_channel_are_as_strict(saver):
     graph = chain(saver, delta_state(1000), a=say(Order(item="tea")))
     graph.invoke({"log": []}, thread())
@@ -71,7 +84,7 @@ def test_a_copy_with_an_allowlist_stays_strict_and_shares_the_rest(saver, reques
 
 PROGRAM = """
 import sys
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, create_model
 from langgraph.graph import START, StateGraph
 from tallystick.integrations.langgraph import TallystickSaver
 

@@ -14,7 +14,7 @@ from tallystick.errors import Compacted, Conflict
 from tallystick.integrations.langgraph import items, values, writes
 from tallystick.integrations.langgraph.checkpoints import ATTEMPTS
 from tallystick.integrations.langgraph.history import Changed, Entry, History
-from tallystick.integrations.langgraph.state import Cache, Channel, State, channels_of, id_of, newest_of
+from tallystick.integrations.langgraph.state import Cache, Channel, State, channels_of, id_of, newest_of, read_newest
 from tallystick.integrations.langgraph.writes import Write
 
 T = TypeVar("T")
@@ -59,11 +59,12 @@ async def get(client: Client, cache: Cache, agent: str, checkpoint_id: str) -> F
     """Return the checkpoint with an id, or with "" the newest one."""
 
     async def attempt() -> Found | None:
-        history = await History.read(client, agent)
+        known = cache.get(agent)
+        history = History(agent, *await read_newest(client, agent, known))
         if not history.seq:
             cache.drop(agent)
             return None
-        newest = await newest_of(client, history.state, cache.get(agent))
+        newest = await newest_of(client, history.state, known)
         cache.keep(agent, newest)
         if checkpoint_id in ("", newest.id):
             return await _found(client, history, history.state, newest.channels) if newest.id else None

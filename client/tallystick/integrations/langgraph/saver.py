@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, TypeAlias
 
 from langchain_core.runnables import RunnableConfig
@@ -272,9 +271,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             return None
         loaded = self._tuple(place, found)
         for name, channel in found.channels.items():
-            if channel.value.is_list and channel.value.fingerprint is None:
-                packed = values.fingerprint(self.serde, loaded.checkpoint["channel_values"][name])
-                channel.value = replace(channel.value, fingerprint=packed)
+            channel.value = values.after_loading(self.serde, channel.value, loaded.checkpoint["channel_values"][name])
         return loaded._replace(config=config_of(place, parent_id(found.id, found.newest)))
 
     def _tuple(self, place: Place, found: Found) -> CheckpointTuple:
@@ -313,7 +310,10 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             for name, value in checkpoint["channel_values"].items()
         }
         complete = get_checkpoint_metadata(config, metadata)
-        record = [values.dump(serde, {**checkpoint, "channel_values": {}}), values.dump(serde, complete)]
+        record = [
+            values.compressed(values.dump(serde, {**checkpoint, "channel_values": {}})),
+            values.dump(serde, complete),
+        ]
         serialized = checkpoints.Serialized(checkpoint["id"], parent, record, channels, complete.get("run_id"))
         rule = rule_of(config, metadata)
 

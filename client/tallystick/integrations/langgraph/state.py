@@ -38,6 +38,9 @@ NO_TOKEN: Final = "none"  # noqa: S105 - not a secret
 _ENTRY_BYTES: Final = 4096
 """Counted for each entry of the cache in addition, which limits their number."""
 
+_SMALL_BYTES: Final = 8 * 1024
+_BESIDE_VALUES: Final = ("/token", "/checkpoint", "/writes", "/asked", "/cut")
+
 State: TypeAlias = dict[str, Any]
 
 
@@ -118,6 +121,19 @@ async def read_state(client: Client, agent: str, seq: int | None = None) -> tupl
     except NotFound:
         return {}, 0
     return cast("State", snapshot.state), snapshot.seq
+
+
+async def read_newest(client: Client, agent: str, known: Newest | None) -> tuple[State, int]:
+    """Do the same as `read_state`, but leave out large values if they are still the known ones."""
+    if known is not None and sum(channel.size_bytes for channel in known.channels.values()) > _SMALL_BYTES:
+        try:
+            snapshot = await client.agent(agent).read(paths=_BESIDE_VALUES, consistency=Consistency.LINEARIZABLE)
+        except NotFound:
+            return {}, 0
+        state = {path[1:]: part for path, part in cast("State", snapshot.state).items()}
+        if known.token in state.get("token", ()):
+            return state, snapshot.seq
+    return await read_state(client, agent)
 
 
 async def newest_of(client: Client, state: State, before: Newest | None = None) -> Newest:

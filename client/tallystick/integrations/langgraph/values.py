@@ -6,17 +6,20 @@ fingerprint of its list does: the fields of all elements, packed in one call at 
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sized
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import starmap
 from typing import Any, Final
 
 import ormsgpack
-from langchain_core.messages import BaseMessage
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.event_hooks import SerdeEvent, register_serde_event_listener
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from tallystick.errors import Invalid
 
@@ -30,16 +33,38 @@ _ONLY_PLAIN: Final = (
     | ormsgpack.OPT_PASSTHROUGH_UUID
 )
 
+_WINDOW_BITS: Final = -12
+_USUAL_BYTES: Final = (
+    b"msgpack\0\x87\xa1v\x04\xa2ts\xd9 20+00:00\xa2id\xd9$\xaechannel_values\x80\xb0channel_versions\xadversions_seen"
+    b"\xa9__input__\x80\xb0updated_channels\xa8messagesbranch:to:\xa9__start__\xd9)000000000000000000000000000000"
+)
+"""The dictionary for `compressed`. It is part of the stored format."""
+
+
+def _name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+_COMMON: Final[dict[str, type[BaseMessage]]] = {
+    _name(kind): kind for kind in (AIMessage, HumanMessage, SystemMessage, ToolMessage)
+}
+"""Classes that every saver may create, and whose objects are nothing but their fields."""
+
 _blocked: ContextVar[set[tuple[str, str]] | None] = ContextVar("blocked", default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """The value of a channel: one blob, or those of a list's elements with their fingerprint, if that is known."""
+    """The value of a channel: one blob, or those of a list's elements with their fingerprint, if that is known.
+
+    Attributes:
+        loaded: so many elements at the start were loaded before, and can be made again from the fingerprint.
+    """
 
     is_list: bool
     blobs: list[bytes]
     fingerprint: bytes | None = None
+    loaded: int = 0
 
 
 def dump(serde: SerializerProtocol, value: object) -> bytes:
@@ -48,9 +73,17 @@ def dump(serde: SerializerProtocol, value: object) -> bytes:
     return b"".join((kind.encode(), b"\0", data))
 
 
+def compressed(blob: bytes) -> bytes:
+    """Return a shorter blob for a checkpoint without its values, which repeats names and versions."""
+    compressor = zlib.compressobj(wbits=_WINDOW_BITS, memLevel=4, zdict=_USUAL_BYTES)
+    return min(blob, b"\0" + compressor.compress(blob) + compressor.flush(), key=len)
+
+
 def load(serde: SerializerProtocol, blob: bytes) -> Any:
     """Return the value of a blob."""
     kind, _, data = blob.partition(b"\0")
+    if not kind:
+        kind, _, data = zlib.decompressobj(_WINDOW_BITS, _USUAL_BYTES).decompress(data).partition(b"\0")
     return serde.loads_typed((kind.decode(), data))
 
 
@@ -64,6 +97,7 @@ def dump_channel(serde: SerializerProtocol, value: object, before: Value | None)
         blobs = [dump(serde, element) for element in elements]
     elif new.startswith(memoryview(before.fingerprint)[_header_bytes(before.blobs) :], _header_bytes(elements)):
         blobs = before.blobs + [dump(serde, element) for element in elements[len(before.blobs) :]]
+        return Value(is_list=True, blobs=blobs, fingerprint=new, loaded=before.loaded)
     else:
         known = dict(zip(_parts(before.fingerprint), before.blobs, strict=True))
         blobs = [known.get(part) or dump(serde, each) for part, each in zip(_parts(new), elements, strict=True)]
@@ -71,23 +105,62 @@ def dump_channel(serde: SerializerProtocol, value: object, before: Value | None)
 
 
 def load_channel(serde: SerializerProtocol, value: Value) -> Any:
-    """Return the value of a channel."""
-    return [load(serde, blob) for blob in value.blobs] if value.is_list else load(serde, value.blobs[0])
+    """Return the value of a channel, as new objects."""
+    if not value.is_list:
+        return load(serde, value.blobs[0])
+    copies = starmap(_message, _unpack(value.fingerprint)[: value.loaded]) if value.fingerprint and value.loaded else ()
+    return [*copies, *(load(serde, blob) for blob in value.blobs[value.loaded :])]
+
+
+def after_loading(serde: SerializerProtocol, value: Value, elements: Any) -> Value:
+    """Return the value with the fingerprint of the objects that were just loaded from it."""
+    if not value.is_list or value.loaded == len(value.blobs):
+        return value
+    kinds = set(map(type, elements))
+    with suppress(TypeError):  # an element is more than plain data
+        packed = ormsgpack.packb(_fields(elements), option=_ONLY_PLAIN)
+        can_copy = type(serde) is JsonPlusSerializer and kinds <= set(_COMMON.values())
+        return replace(value, fingerprint=packed, loaded=len(elements) if can_copy else 0)
+    # An object of the user's may have got a new field's default, which is stored only if its blob is made again.
+    if isinstance(serde, EncryptedSerializer) or all(issubclass(kind, BaseMessage) for kind in kinds):
+        return replace(value, fingerprint=fingerprint(serde, elements))
+    return replace(value, fingerprint=None, loaded=0)
+
+
+def _message(name: str, fields: dict[str, Any], extra: dict[str, Any]) -> BaseMessage:
+    """Return a copy of a message that was loaded before, without validating its fields again."""
+    message = object.__new__(_COMMON[name])
+    message.__setstate__(
+        {
+            "__dict__": fields,
+            "__pydantic_extra__": extra,
+            "__pydantic_fields_set__": {*fields, *(extra or ())},
+            "__pydantic_private__": None,
+        }
+    )
+    return message
 
 
 def fingerprint(serde: SerializerProtocol, elements: list[Any]) -> bytes | None:
     """Return a MessagePack array whose items are equal only for equal elements; None if they cannot be packed."""
-    names = {kind: f"{kind.__module__}.{kind.__qualname__}" for kind in set(map(type, elements))}
-    messages = {kind: name for kind, name in names.items() if issubclass(kind, BaseMessage)}
-    plain = [
-        [name, each.__dict__, each.__pydantic_extra__] if (name := messages.get(type(each))) else [each]
-        for each in elements
-    ]
+    plain = _fields(elements)
     stable = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # encrypted blobs differ each time
     try:
         return ormsgpack.packb(plain, default=lambda other: ormsgpack.Ext(0, dump(stable, other)), option=_ONLY_PLAIN)
     except TypeError:
         return None
+
+
+def _fields(elements: list[Any]) -> list[list[Any]]:
+    names = {kind: _name(kind) for kind in set(map(type, elements)) if issubclass(kind, BaseMessage)}
+    return [
+        [name, each.__dict__, each.__pydantic_extra__] if (name := names.get(type(each))) else [each]
+        for each in elements
+    ]
+
+
+def _unpack(packed: bytes) -> Any:
+    return ormsgpack.unpackb(packed, ext_hook=ormsgpack.Ext, option=ormsgpack.OPT_NON_STR_KEYS)
 
 
 def _header_bytes(array: Sized) -> int:
@@ -96,8 +169,7 @@ def _header_bytes(array: Sized) -> int:
 
 def _parts(packed: bytes) -> list[bytes]:
     """Return the fingerprint of each element."""
-    parts = ormsgpack.unpackb(packed, ext_hook=ormsgpack.Ext, option=ormsgpack.OPT_NON_STR_KEYS)
-    return [ormsgpack.packb(part, option=_ONLY_PLAIN) for part in parts]
+    return [ormsgpack.packb(part, option=_ONLY_PLAIN) for part in _unpack(packed)]
 
 
 @contextmanager
