@@ -13,6 +13,7 @@ import sys
 from typing import Any
 
 from langchain_core.language_models import FakeListChatModel
+from langchain_core.messages import HumanMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -46,10 +47,10 @@ def main() -> None:
     with TallystickSaver(FOLDER) as saver, tallystick.sync.connect(FOLDER) as client:
         graph = StateGraph(MessagesState).add_node(refund).add_edge(START, "refund").compile(checkpointer=saver)
         if not graph.get_state(config).next:
-            graph.invoke({"messages": [("user", "Order 17 arrived broken.")]}, config)
+            graph.invoke({"messages": [HumanMessage("Order 17 arrived broken.")]}, config)
         for question in client.questions():
             if len(sys.argv) == 1:
-                print(f"question: {question.value}\nrun this program again with yes or no")
+                print("question:", question.value, "\nrun this program again with yes or no")
                 return
             client.answer(question.id, sys.argv[1] == "yes")
         last = graph.invoke(saver.wait_for_answers(config), config)["messages"][-1]

@@ -160,20 +160,49 @@ def test_an_interrupted_removal_is_finished_by_the_next(saver, blocking_client, 
     assert len(list(blocking_client.agents())) == 2
 
 
-def test_a_checkpoint_that_is_stored_during_a_removal_stays(saver, new_saver, monkeypatch):
-    config, other, new_start = thread(), new_saver(), removal._new_start
-    for run_id in "aba":
+@pytest.mark.parametrize("runs", ["aba", "ab", "b"])
+def test_a_checkpoint_that_is_stored_during_a_removal_stays(saver, new_saver, monkeypatch, runs):
+    config, other, cut = thread(), new_saver(), removal._cut
+    for run_id in runs:
         config = put(saver, config, {}, run_id=run_id)
 
     async def store_meanwhile(*args):
         monkeypatch.undo()
         put(other, config, {}, run_id="c")
-        return await new_start(*args)
+        return await cut(*args)
 
-    monkeypatch.setattr(removal, "_new_start", store_meanwhile)
+    monkeypatch.setattr(removal, "_cut", store_meanwhile)
     saver.delete_for_runs(["b"])
 
-    assert [each.metadata["run_id"] for each in saver.list(thread())] == ["c", "a", "a"]
+    assert [each.metadata["run_id"] for each in saver.list(thread())] == ["c", *runs.replace("b", "")]
+
+
+def test_of_two_removals_at_once_each_has_its_effect(saver, new_saver, monkeypatch):
+    config, other, new_start = thread(), new_saver(), removal._new_start
+    for run_id in "abcd":
+        config = put(saver, config, {}, run_id=run_id)
+
+    async def remove_meanwhile(*args):
+        monkeypatch.undo()
+        other.delete_for_runs(["c"])
+        return await new_start(*args)
+
+    monkeypatch.setattr(removal, "_new_start", remove_meanwhile)
+    saver.delete_for_runs(["b"])
+
+    assert [each.metadata["run_id"] for each in saver.list(thread())] == ["d", "a"]
+
+
+def test_pruning_removes_writes_that_came_late(saver, blocking_client):
+    first = put(saver, thread(), {})
+    newest = put(saver, first, {})
+    saver.put_writes(first, [("n", "secret")], "task")
+    saver.put_writes(newest, [("n", "pending")], "task")
+
+    saver.prune(["t"])
+
+    assert "secret" not in everything(blocking_client)
+    assert [each.pending_writes for each in saver.list(thread())] == [[("task", "n", "pending")]]
 
 
 def test_a_listing_continues_while_checkpoints_are_removed(saver):

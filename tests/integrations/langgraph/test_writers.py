@@ -9,6 +9,7 @@ import pytest
 from langgraph.checkpoint.serde.types import ERROR
 
 from tallystick import Conflict
+from tallystick.integrations.langgraph import history
 from tests.integrations.langgraph.graphs import chain, checkpoint_of, everything, put, say, thread, values_of
 
 
@@ -109,6 +110,23 @@ def test_writes_before_their_checkpoint_count_once_it_is_there(saver):
     assert saver.get_tuple(thread()).pending_writes == [("task", "n", 1)]
     put(saver, config, {})
     assert saver.get_tuple(config).pending_writes == [("task", "n", 1)]
+
+
+def test_early_writes_of_a_delta_channel_before_its_snapshot(saver, monkeypatch):
+    monkeypatch.setattr(history, "_FIRST_PAGE", 1)
+    monkeypatch.setattr(history, "_PAGE", 1)
+    seed, second = checkpoint_of({"log": ["seed"]}), checkpoint_of({})
+    saver.put_writes(thread(checkpoint_id=second["id"]), [("log", ["early"]), ("other", 1)], "task")
+    newest = put(saver, saver.put(saver.put(thread(), seed, {}, {"log": 1}), second, {}, {}), {})
+
+    found = saver.get_delta_channel_history(config=newest, channels=["log"])
+
+    assert found == {"log": {"seed": ["seed"], "writes": [("task", "log", ["early"])]}}
+
+
+def test_a_copy_of_a_checkpoint_has_its_own_values_although_no_version_is_new(saver):
+    copy = saver.put(put(saver, thread(), {"n": 1}), checkpoint_of({"n": 2}), {"source": "fork"}, {})
+    assert values_of(saver, copy) == {"n": 2}
 
 
 def test_late_writes_are_found_and_leave_the_state(saver, blocking_client):

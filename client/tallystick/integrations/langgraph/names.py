@@ -2,7 +2,7 @@
 
 PREFIX/THREAD/graph              the checkpoints of the graph
 PREFIX/THREAD/subgraph/NS        those of one namespace of a subgraph
-.../kept-SEQ-RANDOM              older checkpoints of either, after others were removed (`removal.py`)
+.../kept-RANDOM                  older checkpoints of either, after others were removed (`removal.py`)
 .../effects-DIGEST               the steps that ran under one checkpoint (`effects.py`)
 """
 

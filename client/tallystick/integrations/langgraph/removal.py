@@ -118,7 +118,7 @@ async def _with_needed(client: Client, serde: SerializerProtocol, history: Histo
 
 async def _keep_only(client: Client, agent: str, choose: Choice) -> None:
     async def attempt() -> None:
-        below = await agents_below(client, f"{agent}/")  # first, so that it has nothing of a later checkpoint
+        below = await agents_below(client, f"{agent}/")  # first, so that it has nothing of later calls
         history = await History.read(client, agent)
         kept = await choose(history)
         if not history.entries:
@@ -131,9 +131,7 @@ async def _keep_only(client: Client, agent: str, choose: Choice) -> None:
             await client.agent(agent).compact(before=cut["seq"])
         needed = {effects_agent(agent, entry.id) for entry in kept} | {agent + cut.get("older", "")}
         for name in below:
-            # A copy that began after the cut belongs to a call that is still running.
-            is_later = KEPT in name and int(name.rpartition(KEPT)[2].partition("-")[0]) > history.seq
-            if kept and name not in needed and not is_later:
+            if kept and name not in needed:
                 await _delete(client, name)
 
     await reading.repeating(agent, attempt)
@@ -148,7 +146,7 @@ async def _cut(client: Client, history: History, kept: list[Entry]) -> State:
     elif kept and await _are_alone_at_end(client, history, kept):
         cut = {"seq": kept[-1].seq}
     elif kept:
-        older = f"{KEPT}{history.seq}-{secrets.token_hex(4)}"
+        older = f"{KEPT}{secrets.token_hex(8)}"
         await _write_older(client, history, kept, history.agent + older)
         cut, operations = {"seq": history.seq + 1, "older": older}, await _new_start(client, history, kept[0])
     is_newest_kept = bool(kept) and kept[0].id == id_of(history.state)
