@@ -8,6 +8,7 @@ import json
 import uuid
 from importlib import metadata
 from typing import TypedDict
+from unittest.mock import ANY
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
@@ -154,7 +155,11 @@ def test_an_older_state_is_the_same_by_its_config_and_in_the_history(saver):
     listed = list(graph.get_state_history(thread()))
     loaded = [graph.get_state(each.config) for each in listed]
 
+    class AnyText(str):
+        __eq__ = ANY.__eq__
+
     assert loaded == listed
+    assert loaded[1].config == thread(checkpoint_ns="", checkpoint_id=AnyText())
     for stored in (copy.deepcopy(loaded[1].config), json.loads(json.dumps(loaded[1].config))):
         assert graph.invoke({"log": ["y"]}, stored) == {"log": ["x", "y", "a"]}
 

@@ -19,6 +19,11 @@ class OlderId(str):
 
     newest: str
 
+    def __eq__(self, other: object) -> bool:
+        return str(self) == other  # as a plain string does, this lets another subclass decide, such as a test's matcher
+
+    __hash__ = str.__hash__
+
 
 def parent_id(checkpoint_id: str, newest: str) -> str:
     """Return an id for a config, so that a child of the checkpoint may be stored while `newest` is the newest one."""

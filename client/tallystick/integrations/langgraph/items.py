@@ -5,17 +5,23 @@ An item of a stored list is a blob, or a reference to a payload with blobs that 
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 import ormsgpack
 
 from tallystick import ops
 from tallystick._client import Client
-from tallystick._model.json import PayloadRef
+from tallystick._model.json import PAYLOAD, PayloadRef
 from tallystick._model.log import Operation
+
+T = TypeVar("T")
+
+_TRANSFERS: Final = 16
+"""Payloads that one call uploads or downloads at a time."""
 
 _BLOB_BYTES: Final = 16
 """JSON text around a blob."""
@@ -132,11 +138,17 @@ async def move_to_payloads(client: Client, added: Iterable[Added], limit_bytes: 
     """Upload the largest of these as payloads, until the others fit into the limit."""
     sized = [(json_bytes(each.items), each) for each in added]
     left_bytes = sum(size_bytes for size_bytes, _ in sized)
-    for size_bytes, each in sorted(sized, key=lambda pair: -pair[0]) if left_bytes > limit_bytes else ():
-        each.block = Block(await client.payloads.put(ormsgpack.packb(each.blobs)), each.blobs)
-        left_bytes -= size_bytes
+    largest = []
+    for size_bytes, each in sorted(sized, key=lambda pair: -pair[0]):
         if left_bytes <= limit_bytes:
-            return
+            break
+        largest.append(each)
+        left_bytes -= size_bytes
+
+    async def upload(each: Added) -> None:
+        each.block = Block(await client.payloads.put(ormsgpack.packb(each.blobs)), each.blobs)
+
+    await _for_each(largest, upload)
 
 
 def to_json(items: Iterable[Item]) -> list[bytes | PayloadRef]:
@@ -144,16 +156,25 @@ def to_json(items: Iterable[Item]) -> list[bytes | PayloadRef]:
     return [item.ref if isinstance(item, Block) else item for item in items]
 
 
-async def fetch(client: Client, stored: list[Any], known: dict[str, Block]) -> list[Item]:
-    """Return the items of a stored list. Blocks that are not in `known` are downloaded, and added to it."""
-    items: list[Item] = stored.copy()
-    for at, item in enumerate(stored):
-        if type(item) is not bytes:
-            ref = PayloadRef.of(item)
-            if ref.id not in known:
-                known[ref.id] = Block(ref, ormsgpack.unpackb(await client.payloads.get(ref)))
-            items[at] = known[ref.id]
-    return items
+async def fetch(client: Client, lists: Sequence[list[Any]], known: dict[str, Block]) -> list[list[Item]]:
+    """Return the items of stored lists. Blocks that are not in `known` are downloaded, and added to it."""
+
+    async def download(ref: PayloadRef) -> None:
+        known[ref.id] = Block(ref, ormsgpack.unpackb(await client.payloads.get(ref)))
+
+    refs = {PayloadRef.of(item) for stored in lists for item in stored if type(item) is not bytes}
+    await _for_each([ref for ref in refs if ref.id not in known], download)
+    return [[item if type(item) is bytes else known[item[PAYLOAD]] for item in stored] for stored in lists]
+
+
+async def fetch_blobs(client: Client, stored: list[Any]) -> list[bytes]:
+    """Return the blobs of a stored list."""
+    return blobs_of((await fetch(client, [stored], {}))[0])
+
+
+async def _for_each(things: Sequence[T], work: Callable[[T], Awaitable[None]]) -> None:
+    for start in range(0, len(things), _TRANSFERS):
+        await asyncio.gather(*map(work, things[start : start + _TRANSFERS]))
 
 
 def blobs_of(items: Iterable[Item]) -> list[bytes]:

@@ -93,7 +93,7 @@ async def _found(client: Client, history: History, state: State, channels: Mappi
 
 async def record_of(client: Client, stored: Mapping[str, Any]) -> list[bytes]:
     """Return the blobs of a checkpoint without its values, and of its metadata."""
-    return items.blobs_of(await items.fetch(client, stored["record"], {}))
+    return await items.fetch_blobs(client, stored["record"])
 
 
 async def metadata_of(client: Client, serde: SerializerProtocol, entry: Entry) -> Any:

@@ -148,11 +148,12 @@ async def newest_of(client: Client, state: State, before: Newest | None = None) 
 
 async def channels_of(client: Client, state: State, blocks: dict[str, Block]) -> dict[str, Channel]:
     """Return the channels of a state by their names."""
-    channels = {}
-    for name, is_list in state["checkpoint"]["channels"] if "checkpoint" in state else ():
-        items = await fetch(client, state["values"][quote(name)], blocks)
-        channels[name] = Channel(Value(is_list, blobs_of(items)), items, json_bytes(items))
-    return channels
+    kinds = state["checkpoint"]["channels"] if "checkpoint" in state else ()
+    lists = await fetch(client, [state["values"][quote(name)] for name, _ in kinds], blocks)
+    return {
+        name: Channel(Value(is_list, blobs_of(items)), items, json_bytes(items))
+        for (name, is_list), items in zip(kinds, lists, strict=True)
+    }
 
 
 def id_of(state: State) -> str:

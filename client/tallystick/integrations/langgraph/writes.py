@@ -102,9 +102,8 @@ async def resolve(client: Client, groups: Iterable[Group], channels: Iterable[st
     """Return the writes that count, in the order in which LangGraph applies them; only to these channels, if given."""
     wanted = None if channels is None else set(channels)
     slots: dict[tuple[str, int], tuple[str, str, bytes]] = {}
-    blocks: dict[str, items.Block] = {}
     for group in groups:
-        blobs = items.blobs_of(await items.fetch(client, group["items"], blocks))
+        blobs = await items.fetch_blobs(client, group["items"])
         for index, channel, blob in zip(group["indexes"], group["channels"], blobs, strict=True):
             if index < 0 or (group["task"], index) not in slots:
                 slots[group["task"], index] = (group["path"], channel, blob)
