@@ -178,6 +178,11 @@ def read_members(raw: object) -> tuple[Member, ...]:
     return members
 
 
+def read_identities(raw: object) -> tuple[str, ...]:
+    """Read a list of names of identities or groups."""
+    return tuple(_read_list(raw, "NAME"))
+
+
 def read_origins(raw: object) -> tuple[str, ...]:
     """Parse a list of origins."""
     return tuple(map(_origin, _read_list(raw, "https://host:port")))

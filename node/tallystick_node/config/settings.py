@@ -21,10 +21,12 @@ from tallystick_node.config.parsers import (
     read_endpoint,
     read_file,
     read_flag,
+    read_identities,
     read_members,
     read_node_id,
     read_origins,
     read_path,
+    read_text,
     read_url,
     seconds,
 )
@@ -47,8 +49,8 @@ class Setting(Generic[T]):
     @property
     def flag(self) -> str:
         """Command-line flag, in the singular for lists."""
-        singular = {"members": "member", "web_origins": "web-origin", "archives": "archive"}
-        return "--" + singular.get(self.name, self.name.replace("_", "-"))
+        name = self.name.removesuffix("s") if self.is_list else self.name
+        return "--" + name.replace("_", "-")
 
     @property
     def is_list(self) -> bool:
@@ -107,6 +109,24 @@ TLS_PEER_CA = Setting("tls_peer_ca", read_file, None, "Replaces tls_ca between n
 TLS_PEER_CERT = Setting("tls_peer_cert", read_file, None, "Replaces tls_cert between nodes.", "FILE")
 TLS_PEER_KEY = Setting("tls_peer_key", read_file, None, "Replaces tls_key between nodes.", "FILE")
 INSECURE = Setting("insecure", read_flag, _C.insecure, "Allow other machines to connect without TLS.")
+ACCESS_ADMINS: Setting[tuple[str, ...]] = Setting(
+    "access_admins", read_identities, (), "Identity that is an administrator on this node, whatever the access rules "
+    "say. May be repeated.", "NAME")
+TOKEN_ADDRESS = Setting("token_address", read_address, None,
+                        "Address to listen on for clients with a token instead of a certificate. Off by default.",
+                        "HOST:PORT")
+JWT_ISSUER = Setting("jwt_issuer", read_text, None, "Accept JWTs with this `iss` as tokens. Off by default.", "ISSUER")
+JWT_AUDIENCE = Setting("jwt_audience", read_text, None, "The `aud` that JWTs must have.")
+JWT_GROUPS_CLAIM = Setting("jwt_groups_claim", read_text, _C.jwt_groups_claim,
+                           "Claim of JWTs that lists the caller's groups.", "CLAIM")
+JWT_KEYS = Setting("jwt_keys", read_text, None, "The issuer's public keys: a JWKS file, or an https URL.", "FILE|URL")
+AUDIT = Setting("audit", read_flag, _C.audit, "Write a line for each call to the audit log.")
+AUDIT_FOLDER = Setting("audit_folder", read_path, None,
+                       "Folder of the audit log; by default `audit` in the data folder.", "FOLDER")
+AUDIT_KEPT_BYTES = Setting("audit_kept_bytes", integer(1 << 20, 1 << 50), _C.audit_kept_bytes,
+                           "Maximum size of the audit log. The oldest files are deleted.", "BYTES")
+HARDEN_PROCESS = Setting("harden_process", read_flag, _C.harden_process,
+                         "Write no core files, and keep other processes of the same user out of the node's memory.")
 ELECTION_TIMEOUT_MIN_S = Setting("election_timeout_min_s", seconds(0.05, 60), _C.election_timeout_min_s,
                                  "Minimum election timeout.", "SECONDS")
 ELECTION_TIMEOUT_MAX_S = Setting("election_timeout_max_s", seconds(0.1, 120), _C.election_timeout_max_s,
@@ -144,6 +164,8 @@ SETTINGS: Final[tuple[AnySetting, ...]] = (
     CLIENT_FRAMES_ADDRESS, ADVERTISE_CLIENT_FRAMES, PEER_FRAMES_ADDRESS, ADVERTISE_PEER_FRAMES, MEMBERS, JOIN,
     AUTO_JOIN, CONTEXTS, HTTP_ADDRESS, HEALTH_ADDRESS, WEB_ORIGINS,
     TLS_CA, TLS_CERT, TLS_KEY, TLS_PEER_CA, TLS_PEER_CERT, TLS_PEER_KEY, INSECURE,
+    ACCESS_ADMINS, TOKEN_ADDRESS, JWT_ISSUER, JWT_AUDIENCE, JWT_GROUPS_CLAIM, JWT_KEYS,
+    AUDIT, AUDIT_FOLDER, AUDIT_KEPT_BYTES, HARDEN_PROCESS,
     ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
     DISK_RESERVE_BYTES, WATCH_HISTORY_EVENTS, MAX_CONCURRENT_CALLS, PAYLOAD_GRACE_S,
     ARCHIVES, RETENTION_EVERY_S, LOG_LEVEL, LOG_FORMAT, OTLP_ENDPOINT,

@@ -98,6 +98,16 @@ class NodeConfig:
     web_origins: tuple[str, ...] = ()
     tls: TLSConfig | None = None
     insecure: bool = False
+    access_admins: tuple[str, ...] = ()
+    token_address: str | None = None
+    jwt_issuer: str | None = None
+    jwt_audience: str | None = None
+    jwt_groups_claim: str = "groups"
+    jwt_keys: str | None = None
+    audit: bool = False
+    audit_folder: Path | None = None
+    audit_kept_bytes: int = 4 << 30
+    harden_process: bool = False
     election_timeout_min_s: float = 0.5
     election_timeout_max_s: float = 1.0
     heartbeat_s: float = 0.1

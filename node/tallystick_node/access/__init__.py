@@ -1,0 +1,1 @@
+"""Access control: identities, their rights, and the audit log. `api/guard/` applies them to calls."""
