@@ -21,6 +21,8 @@ LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 _LEVEL_OF: Final = {**{level: level for level in LEVELS}, "exception": "error"}
 
 MEANINGS: Final = {
+    "access_unreadable": "This version cannot read the access rules at `position` (`why`): it serves only "
+    "`access_admins`",
     "archive_bug": "A bug: an archive raised an unexpected error; the line has the traceback. Please report it",
     "archive_failed": "The archive `archive` is not writable (`why`). Retention keeps the history that should go there",
     "archive_works": "The archive `archive` is writable again",

@@ -91,6 +91,7 @@ class Reason(enum.StrEnum):
     COMPACTED = "COMPACTED"
     DENIED = "DENIED"
     UNAUTHENTICATED = "UNAUTHENTICATED"
+    ACCESS_CONFLICT = "ACCESS_CONFLICT"
     STATE_QUOTA = "STATE_QUOTA"
     BRANCH_QUOTA = "BRANCH_QUOTA"
     TEAM_QUOTA = "TEAM_QUOTA"
@@ -118,6 +119,7 @@ class Reason(enum.StrEnum):
     STOPPING = "STOPPING"
     OVERLOADED = "OVERLOADED"
     DISK_FULL = "DISK_FULL"
+    AUDIT_FAILED = "AUDIT_FAILED"
     UNDECIDED = "UNDECIDED"
     CORRUPT = "CORRUPT"
     INTERNAL = "INTERNAL"
@@ -448,9 +450,18 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         StatusCode.OUT_OF_RANGE,
         "Read from `oldest_seq` on. For a watch: rehydrate, and watch from the returned revision.",
     ),
-    Reason.DENIED: ErrorRule(Denied, StatusCode.PERMISSION_DENIED, "Ask the operators of the cluster for access."),
+    Reason.DENIED: ErrorRule(
+        Denied,
+        StatusCode.PERMISSION_DENIED,
+        "Ask an administrator of the cluster for the missing right; `tallystick access whoami` shows your identity.",
+    ),
     Reason.UNAUTHENTICATED: ErrorRule(
-        Denied, StatusCode.UNAUTHENTICATED, "Use a client certificate signed by this cluster's CA."
+        Denied,
+        StatusCode.UNAUTHENTICATED,
+        "Use a valid token, or a client certificate signed by this cluster's CA, of a name that is not blocked.",
+    ),
+    Reason.ACCESS_CONFLICT: ErrorRule(
+        Conflict, StatusCode.ABORTED, "Another client changed the access rules: read them again, and repeat the change."
     ),
     Reason.STATE_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Delete values from the state, or split it over several agents."
@@ -541,6 +552,11 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.OVERLOADED: ErrorRule(Overloaded, StatusCode.RESOURCE_EXHAUSTED, _RETRY),
     Reason.DISK_FULL: ErrorRule(
         Overloaded, StatusCode.RESOURCE_EXHAUSTED, "Free space on the node's disk. It then accepts writes again."
+    ),
+    Reason.AUDIT_FAILED: ErrorRule(
+        Unavailable,
+        StatusCode.UNAVAILABLE,
+        "Use another node: this one serves no calls until it can write its audit log. Its own log has the cause.",
     ),
     Reason.UNDECIDED: ErrorRule(Undecided, StatusCode.DEADLINE_EXCEEDED, "Retry with the same idempotency key."),
     Reason.CORRUPT: ErrorRule(
