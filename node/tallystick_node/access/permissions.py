@@ -32,7 +32,7 @@ class Scope:
     @classmethod
     def of(cls, patterns: Iterable[str], me: str) -> Scope:
         """Return the names that match one of the patterns, for a caller with the name `me`."""
-        mine, names, wanted = quote(me), set(), set()
+        mine, names, wanted = quote(me), set[str](), set[str]()
         for pattern in patterns:
             (wanted if pattern.endswith("*") else names).add(pattern.removesuffix("*").replace(ME, mine))
         prefixes: list[str] = []
