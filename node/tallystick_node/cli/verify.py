@@ -31,6 +31,7 @@ from tallystick_node.cli.errors import NOBODY, CliError, ExitCode, Group
 from tallystick_node.cli.output import console, pluralize, write_json
 from tallystick_node.cli.printable import printable
 from tallystick_node.cli.store_folder import stopped_data
+from tallystick_node.cli.verify_audit import verify_audit
 from tallystick_node.cli.verify_export import verify_export
 from tallystick_node.storage.errors import IdentityDamagedError, StorageError
 from tallystick_node.storage.files import RealFiles
@@ -240,5 +241,6 @@ def _copied(folder: Path) -> Iterator[Path]:
         yield copy
 
 
+verify.add_command(verify_audit)
 verify.add_command(verify_export)
 verify.add_command(verify_backup)
