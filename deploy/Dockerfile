@@ -18,7 +18,8 @@ COPY --from=build /opt/tallystick /opt/tallystick
 # Docker gives a new volume the owner of the folder on which it is mounted.
 RUN install -d -o 10001 -g 10001 /var/lib/tallystick /var/backups/tallystick
 ENV PATH=/opt/tallystick/bin:/usr/local/bin:/usr/bin:/bin \
-    TALLYSTICK_DATA_FOLDER=/var/lib/tallystick
+    TALLYSTICK_DATA_FOLDER=/var/lib/tallystick \
+    TALLYSTICK_HARDEN_PROCESS=true
 # A number, so that Kubernetes can check runAsNonRoot.
 USER 10001:10001
 ENTRYPOINT ["tallystick"]

@@ -21,8 +21,11 @@ UNREADABLE: Final = frozenset(
 """Errors of the kernel for a sector that is broken or has a wrong checksum."""
 
 _PR_SET_PDEATHSIG: Final = 1
+_PR_SET_DUMPABLE: Final = 4
 _PARENT_POLL_S: Final = 0.2
 _OOM_SCORE: Final = "500"
+
+_hardened: Final = threading.Event()
 
 
 class ParentExitedError(RuntimeError):
@@ -37,13 +40,38 @@ def exit_with_parent(parent_pid: int) -> None:
         OSError: the kernel refused.
     """
     if IS_LINUX:
-        libc = ctypes.CDLL(None, use_errno=True)
-        if libc.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0) != 0:
-            raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
+        _prctl("PR_SET_PDEATHSIG", _PR_SET_PDEATHSIG, int(signal.SIGKILL))
     if os.getppid() != parent_pid:
         raise ParentExitedError("the process that started this one has exited")
     if not IS_LINUX:
         threading.Thread(target=_watch_parent, args=(parent_pid,), name="parent", daemon=True).start()
+
+
+def _prctl(name: str, option: int, value: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), f"prctl({name}) failed")
+
+
+def harden_process() -> None:
+    """Write no core file, for good. On Linux, also keep other processes of this user out of this one's memory.
+
+    This process cannot write its own files in /proc afterwards. A program that it starts inherits only the first part.
+    macOS lets no process debug another without an administrator's consent anyway.
+
+    Raises:
+        OSError: the kernel refused.
+    """
+    import resource  # Windows lacks it, and imports this module for the command line
+
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if IS_LINUX:  # the limit alone does not hold if `core_pattern` names a program
+        _prctl("PR_SET_DUMPABLE", _PR_SET_DUMPABLE, 0)
+    _hardened.set()
+
+
+def is_hardened() -> bool:
+    """Return whether `harden_process` was called."""
+    return _hardened.is_set()
 
 
 def _watch_parent(parent_pid: int) -> None:

@@ -123,6 +123,7 @@ class Container:
             self._own[path] = str(volume)
         self._variables = {name: self._local(value) for name, value in variables.items()}
         self._variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self._variables |= {"PYTHONPATH": os.environ.get("PYTHONPATH", ""), "TALLYSTICK_HARDEN_PROCESS": "true"}
 
     def _local(self, text: str) -> str:
         return re.sub("|".join(map(re.escape, self._own)), lambda found: self._own[found[0]], text)

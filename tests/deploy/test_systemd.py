@@ -65,6 +65,12 @@ def test_the_exposure_is_at_most_2_of_10(name: str) -> None:
     assert "Overall exposure" in analyze("security", "--offline=true", "--threshold=20", FOLDER / name)
 
 
+@pytest.mark.parametrize("name", [NODE, BACKUP])
+def test_data_stays_out_of_core_files_swap_and_other_users_reach(name: str, tmp_path: Path) -> None:
+    wanted = {"LimitCORE": "0", "MemorySwapMax": "0", "UMask": "0077", "NoNewPrivileges": "yes"}
+    assert wanted.items() <= settings(name, tmp_path).items()
+
+
 @functools.cache
 def system_calls(name: str) -> frozenset[str]:
     if not name.startswith("@"):
@@ -81,7 +87,9 @@ def traced(name: str, root: Path, variables: Mapping[str, str]) -> Iterator[subp
     for folder in (state, private):
         folder.mkdir(parents=True, exist_ok=True)
     command = [string.Template(word).substitute(variables) for word in unit["ExecStart"].split()]
-    environment = {"PATH": os.environ["PATH"], "HOME": str(state), "TMPDIR": str(private), **variables}
+    own = dict([unit["Environment"].split("=")])
+    inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
+    environment = {**own, **inherited, "HOME": str(state), "TMPDIR": str(private), **variables}
     with subprocess.Popen(["strace", "-Df", "-s0", "-o", file, *command], env=environment, cwd="/") as process:
         try:
             yield process
@@ -124,6 +132,7 @@ async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_p
         client_address = "{endpoint}"
         peer_address = "{next(addresses)}"
         http_address = "{next(addresses)}"
+        audit = true
         tls_ca = "{etc}/ca.pem"
         tls_cert = "{etc}/node-a.pem"
         tls_key = "{etc}/node-a-key.pem"
@@ -143,6 +152,7 @@ async def test_a_node_and_its_backups_stay_in_the_sandbox_and_are_restored(tmp_p
         node.send_signal(signal.SIGTERM)
         assert await asyncio.to_thread(node.wait, WITHIN_S) == 0
 
+    assert (tmp_path / f"{NODE}.trace").read_text().count("prctl(PR_SET_DUMPABLE") == 2  # the node and its worker
     assert len(list((tmp_path / "var" / "lib" / "tallystick-backups").glob("prod-*.tar"))) == 1
     (kept,) = store.list_objects_v2(Bucket="timer")["Contents"]
     assert "20200131" not in kept["Key"]

@@ -55,6 +55,7 @@ def shell(buildah: Buildah, script: str, *arguments: str) -> str:
 def test_it_serves_as_a_user_and_has_no_compiler_or_sources(buildah: Buildah) -> None:
     config = json.loads(buildah("inspect", "--type=image", "localhost/tallystick"))["OCIv1"]["config"]
     assert config["Entrypoint"] + config["Cmd"] == ["tallystick", "serve"]
+    assert "TALLYSTICK_HARDEN_PROCESS=true" in config["Env"]
     assert shell(buildah, "python -c 'import boto3'; id -u") == "10001\n"
     assert shell(buildah, "for name in cc gcc clang; do command -v $name || true; done; test ! -e /source") == ""
 

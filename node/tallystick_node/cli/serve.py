@@ -30,7 +30,7 @@ from tallystick_node.storage.errors import (
     JournalDamagedError,
     StorageError,
 )
-from tallystick_node.system import ParentExitedError, exit_with_parent
+from tallystick_node.system import ParentExitedError, exit_with_parent, harden_process
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +73,8 @@ def serve(config_file: Path | None, exit_with_parent: int | None, **flags: objec
         _die_with(exit_with_parent)
     given = {name: value for name, value in flags.items() if value is not None and value != ()}
     config = load(given, os.environ, config_file)
+    if config.harden_process:  # before keys are read
+        harden_process()
     if config.tls is not None:
         check_tls_files(config.tls)
         log_grpc_messages()

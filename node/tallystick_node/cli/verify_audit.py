@@ -16,8 +16,8 @@ from tallystick_node.cli.printable import one_line
 
 _FOLDER: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 _WITHOUT_HEAD: Final = (
-    "Not proven: anyone who can write the files can remove their end, or change them and compute the hashes again. Give "
-    "--head with the `head` of an event `audit_head` from a copy of the node's log that is kept elsewhere."
+    "Not proven: anyone who can write the files can remove their end, or change them and compute the hashes again. "
+    "Give --head with the `head` of an event `audit_head` from a copy of the node's log that is kept elsewhere."
 )
 
 

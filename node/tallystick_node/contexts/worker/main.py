@@ -29,7 +29,7 @@ from tallystick.worker.v1.worker_pb2 import Done, Request, Response
 from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode
 from tallystick_node.contexts.worker.limits import BATCH_BYTES, BATCH_REQUESTS, STACK_BYTES
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, UnknownFormatError
-from tallystick_node.system import ParentExitedError, exit_with_parent, raise_oom_score
+from tallystick_node.system import ParentExitedError, exit_with_parent, harden_process, raise_oom_score
 
 _READ_BYTES: Final = 256 * 1024
 _WRITE_BYTES: Final = 256 * 1024
@@ -141,6 +141,8 @@ def main(open_handler: OpenHandler, rename_damaged: RenameDamaged) -> int:
         signal.signal(number, signal.SIG_IGN)
     faulthandler.enable()
     _lower_priority()
+    if options.harden:  # last, since it closes the files in /proc
+        harden_process()
     with socket.socket(fileno=os.dup(0)) as connection:
         try:
             _on_deep_stack(
@@ -166,6 +168,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--has-peers", action="store_true", help="replace damaged data with an empty database: other nodes have it"
     )
+    parser.add_argument("--harden", action="store_true", help="as the setting harden_process")
     return parser.parse_args()
 
 

@@ -31,6 +31,7 @@ from tallystick_node.contexts.worker.request_queue import RequestQueue
 from tallystick_node.contexts.worker.update_quarantine import UpdateQuarantine
 from tallystick_node.contexts.worker.worker_process import MakeRunning, WorkerProcess, WorkerSubprocess
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
+from tallystick_node.system import is_hardened
 
 log = logging.getLogger(__name__)
 
@@ -68,8 +69,9 @@ class Supervisor:
         make_child: MakeRunning = WorkerSubprocess,
     ) -> None:
         peers = ("--has-peers",) if has_peers else ()
+        harden = ("--harden",) if is_hardened() else ()
         self._folder = folder
-        self._command = (*command, f"--folder={folder}", f"--parent={os.getpid()}", *peers)
+        self._command = (*command, f"--folder={folder}", f"--parent={os.getpid()}", *peers, *harden)
         self._clock = clock
         self._unix_ms = unix_ms
         self._silent_s = silent_s
