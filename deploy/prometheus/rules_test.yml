@@ -174,6 +174,20 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations: {summary: "a keeps reaching max_concurrent_calls."}
 
+  - name: the alarms of access control raise alerts
+    interval: 1m
+    input_series:
+      - {series: 'tallystick_alarm{instance="a", alarm="AUDIT_FAILED"}', values: '1x5'}
+      - {series: 'tallystick_alarm{instance="b", alarm="ACCESS_UNREADABLE"}', values: '1x5'}
+    alert_rule_test:
+      - alertname: TallystickAlarm
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: critical, alarm: AUDIT_FAILED}
+            exp_annotations: {summary: "a reports AUDIT_FAILED."}
+          - exp_labels: {instance: b, severity: critical, alarm: ACCESS_UNREADABLE}
+            exp_annotations: {summary: "b reports ACCESS_UNREADABLE."}
+
   - name: an alarm that has ended raises no alert
     interval: 1m
     input_series:

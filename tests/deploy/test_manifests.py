@@ -65,7 +65,8 @@ def test_each_port_of_a_node_is_fixed_and_open_and_peer_ports_only_to_nodes(ever
     node = pods(everything)["StatefulSet"]
     (container,) = node["spec"]["containers"]
     values = {each["name"]: each.get("value") for each in container["env"]}
-    ports = {each.name: int(values[each.variable].split(":")[1]) for each in SETTINGS if each.name.endswith("_address")}
+    addresses = [each for each in SETTINGS if each.name.endswith("_address") and each.name != "token_address"]
+    ports = {each.name: int(values[each.variable].split(":")[1]) for each in addresses}
     rules = everything["NetworkPolicy", "tallystick"]["spec"]["ingress"]
     callers = {each["port"]: rule.get("from") for rule in rules for each in rule["ports"]}
     assert set(ports.values()) == set(callers) == {each["containerPort"] for each in container["ports"]}
