@@ -9,6 +9,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from tallystick.peer.v1.peer_pb2 import LinkStatus
+from tallystick_node.access.active_rules import ActiveRules
+from tallystick_node.access.audit.log import open_audit
+from tallystick_node.access.authentication import Authenticator
+from tallystick_node.access.guard import Guard
 from tallystick_node.api.backups import BackupServicer
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.causality import CausalityServicer
@@ -65,7 +69,7 @@ from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.payloads import PayloadService
 from tallystick_node.services.readiness import Readiness
 from tallystick_node.services.reads import ReadService
-from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.services.retention.archive.payload_files import PayloadFiles
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
 from tallystick_node.services.retention.dry_run import RetentionDryRun
@@ -114,7 +118,9 @@ class NodeParts:
         self._fail = fail
         self._data = data
         self.database = data.database
+        self.access = ActiveRules(config.access_admins)
         self._build_consensus(tuning)
+        self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
         self._build_snapshots()
@@ -149,6 +155,17 @@ class NodeParts:
         )
         log_class, self._interceptors = _tracing(config)
         self._log = log_class(self.runner, self._applier, self._fail)
+
+    def _build_guard(self) -> None:
+        self.audit = open_audit(self._config)
+        self.authenticator = Authenticator(self.access)
+        self.guard = Guard(
+            self.access,
+            self.authenticator,
+            self.audit,
+            unix_ms=self._host.unix_ms,
+            catch_up=lambda timeout_s: self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s)),
+        )
 
     def _publish(self, events: Sequence[Event], position: int) -> None:
         self.feed.publish(events, position)
@@ -258,6 +275,7 @@ class NodeParts:
             self.retention_task,
             self.certificates.alarms,
             functools.partial(self.member_data.lost, self.links, self.peers),
+            self.guard,
         )
 
     def _build_snapshots(self) -> None:
@@ -336,6 +354,7 @@ class NodeParts:
             maintenance=self.maintenance,
             interceptors=self._interceptors,
             reads=ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
+            guard=self.guard,
         )
 
     def _backup_service(self) -> BackupServicer:

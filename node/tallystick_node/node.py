@@ -92,8 +92,19 @@ class Node:
 
     async def run(self) -> None:
         """Serve until `stop` is called. Raise any error after which the node must not continue."""
+        audit = self._parts.audit
+        if audit is not None:
+            audit.start()
+        try:
+            await self._serve()
+        finally:
+            if audit is not None:  # after the servers, whose streams write their last lines
+                await asyncio.to_thread(audit.close)
+
+    async def _serve(self) -> None:
+        config = self._config
         await self._parts.clients.start(
-            self._config.client_address, _client_tls(self._config.tls), _client_frames(self._config)
+            config.client_address, _client_tls(config.tls), _client_frames(config), config.token_address
         )
         peer_server = await self._start_peer_server()
         if self._parts.web is not None and self._config.http_address is not None:

@@ -9,6 +9,7 @@ from tallystick import __version__
 from tallystick._model.fields import Fields
 from tallystick.errors import Reason
 from tallystick.v1 import cluster_pb2
+from tallystick_node.access.guard import Guard
 from tallystick_node.api.headers import NodePosition
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.cluster_clock import ClusterClock
@@ -34,6 +35,9 @@ LOST_WRITES: Final = "LOST_WRITES"
 ARCHIVE: Final = "ARCHIVE"
 """Alarm, followed by a colon and the name of an archive: the last write of retention to it failed."""
 
+ACCESS_UNREADABLE: Final = "ACCESS_UNREADABLE"
+"""Alarm: this node cannot read the access rules, and serves only `access_admins`."""
+
 _MAX_AGE_MS: Final = 2**53
 
 
@@ -54,6 +58,7 @@ class NodeStatus:
         retention: RetentionTask,
         certificate_alarms: Callable[[], Mapping[str, str]],
         lost_data: Callable[[], dict[str, str]],
+        guard: Guard,
     ) -> None:
         self._config = config
         self._replica = replica
@@ -67,6 +72,7 @@ class NodeStatus:
         self._retention = retention
         self._certificate_alarms = certificate_alarms
         self._lost_data = lost_data
+        self._guard = guard
         self._started_s = host.clock()
 
     @property
@@ -139,6 +145,7 @@ class NodeStatus:
         """Return the active alarms, each with its reason, or with "" where the code says enough."""
         full = self._runner.full_disk.part is not None or not self._replica.accepts_writes
         diverged = self._replica.status().diverged
+        audit_failure = "" if self._guard.audit is None else self._guard.audit.alarm
         return {
             **({Reason.DISK_FULL: ""} if full else {}),
             **{f"{DIVERGED}:{node_id}": "" for node_id in sorted(diverged)},
@@ -147,6 +154,8 @@ class NodeStatus:
             **{f"{LOST_DATA}:{node_id}": why for node_id, why in self._lost_data().items()},
             **{f"{ARCHIVE}:{name}": why for name, why in self._retention.failing_archives.items()},
             **self._time.alarms,
+            **({ACCESS_UNREADABLE: ""} if self._guard.active.is_unreadable else {}),
+            **({Reason.AUDIT_FAILED: audit_failure} if audit_failure else {}),
         }
 
 

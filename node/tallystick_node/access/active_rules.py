@@ -26,6 +26,7 @@ class ActiveRules:
 
     Attributes:
         position: global position of that document; 0 if there is none.
+        has_document: False also after an empty one.
         is_unreadable: this version cannot read it, so that only `admins` have rights.
     """
 
@@ -34,7 +35,7 @@ class ActiveRules:
         self.position = 0
         self.rules = Rules()
         self.policy = Policy(self.rules, self.admins)
-        self.is_unreadable = False
+        self.has_document = self.is_unreadable = False
         self._listeners: dict[Callable[[], None], None] = {}  # ordered, for simulations
 
     def update(self, position: int, document: bytes) -> None:
@@ -47,6 +48,7 @@ class ActiveRules:
             extra = {"event": "access_unreadable", "position": position, "why": error.message}
             log.error("the access rules cannot be read: only access_admins are served", extra=extra)
             self.rules, self.is_unreadable = Rules(Mode.ENFORCE), True
+        self.has_document = bool(document)
         self.position, self.policy = position, Policy(self.rules, self.admins)
         for listener in list(self._listeners):
             listener()

@@ -8,7 +8,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import grpc
 
-from tallystick_node.api.calls import Context
+from tallystick_node.access.guard import Principal
+from tallystick_node.api.calls import Context, KnownContext
 
 _DETAILS: Final = "grpc-status-details-bin"
 
@@ -47,17 +48,19 @@ class Call(NamedTuple):
 class Caller:
     """Identity of a client, from the gRPC stream to which its connection belongs."""
 
-    def __init__(self, stream: Context) -> None:
+    def __init__(self, stream: Context, principal: Principal | None = None) -> None:
+        self.principal = principal
         self.peer = stream.peer()
         self.auth_context = stream.auth_context()
         self.metadata = stream.invocation_metadata()
 
 
-class CallContext:
+class CallContext(KnownContext):
     """The part of `grpc.aio.ServicerContext` that the services use."""
 
     def __init__(self, caller: Caller, ends_s: float) -> None:
         self._caller = caller
+        self.principal = caller.principal
         self._loop = asyncio.get_running_loop()
         self._ends_s = ends_s
         self.status: tuple[int, str, bytes] = (grpc.StatusCode.UNKNOWN.value[0], "", b"")

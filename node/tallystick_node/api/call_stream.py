@@ -3,37 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator
 from typing import Any
 
-import grpc
-
 from tallystick.v1 import calls_pb2, calls_pb2_grpc
+from tallystick_node.access.guard import Guard
 from tallystick_node.api import limits
 from tallystick_node.api.call_dispatch import CallDispatch, Methods
 from tallystick_node.api.call_frames import CallPort, FrameCalls
-from tallystick_node.api.call_methods import Caller, Method
+from tallystick_node.api.call_methods import Caller
 from tallystick_node.api.calls import Context
-
-
-class UnaryMethods:
-    """Adds services to a gRPC server, and records their unary methods."""
-
-    def __init__(self, server: Any) -> None:
-        self._server = server
-        self.methods: dict[str, Method] = {}
-
-    def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler[Any, Any]]) -> None:
-        """Add handlers to the server."""
-        self._server.add_generic_rpc_handlers(handlers)
-
-    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
-        """Add a service's methods to the server, and record the unary ones."""
-        self._server.add_registered_method_handlers(service, handlers)
-        for name, handler in handlers.items():
-            if handler.unary_unary is not None:
-                method = Method(handler.unary_unary, handler.request_deserializer, handler.response_serializer)
-                self.methods[f"/{service}/{name}"] = method
+from tallystick_node.api.guard.callers import principal_of
 
 
 class CallServicer(calls_pb2_grpc.CallServiceServicer):
@@ -41,9 +21,11 @@ class CallServicer(calls_pb2_grpc.CallServiceServicer):
 
     Args:
         port: port for TCP connections, or None if clients must keep to their gRPC streams.
+        guard: identifies the clients for `methods`, which check each call.
     """
 
-    def __init__(self, methods: Methods, port: CallPort | None = None) -> None:
+    def __init__(self, methods: Methods, port: CallPort | None = None, guard: Guard | None = None) -> None:
+        self._guard = guard
         self._methods = methods
         self._port = port
         self._streams: dict[_Stream, asyncio.Task[Any] | None] = {}  # ordered, for simulations
@@ -51,7 +33,10 @@ class CallServicer(calls_pb2_grpc.CallServiceServicer):
     async def Calls(  # type: ignore[override]  # noqa: N802 - it writes through the context
         self, requests: AsyncIterator[calls_pb2.CallsRequest], context: Context
     ) -> None:
-        stream = _Stream(self._methods, context, self._port)
+        principal = None if self._guard is None else principal_of(self._guard, context)
+        # The TCP port asks for a client certificate, which the callers on the port for tokens do not have.
+        port = None if principal is not None and principal.needs_token else self._port
+        stream = _Stream(self._methods, context, Caller(context, principal), port)
         self._streams[stream] = asyncio.current_task()
         try:
             await stream.serve(requests)
@@ -74,11 +59,11 @@ class CallServicer(calls_pb2_grpc.CallServiceServicer):
 class _Stream:
     """The stream of one client, with its TCP connection if it has one."""
 
-    def __init__(self, methods: Methods, context: Context, port: CallPort | None) -> None:
+    def __init__(self, methods: Methods, context: Context, caller: Caller, port: CallPort | None) -> None:
         self._methods = methods
         self._context = context
         self._port = port
-        self._caller = Caller(context)
+        self._caller = caller
         self._has_results = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._calls = CallDispatch(methods, self._caller, self._has_results.set)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, Final, NoReturn, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeAlias, TypeVar, cast
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -18,7 +18,11 @@ from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
 from tallystick.errors import ERROR_DOMAIN, REASONS, Overloaded, TallystickError
+from tallystick_node.access.guard import Principal
+from tallystick_node.access.identity import CERTIFICATE
+from tallystick_node.access.permissions import Permissions
 from tallystick_node.api.revisions import History, revisions_are_of
+from tallystick_node.core.limits import ACTOR_BYTES
 from tallystick_node.peers.identity import CLIENT_SUFFIX
 
 log = logging.getLogger(__name__)
@@ -36,6 +40,17 @@ _STATUS_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 """gRPC's context of a call, for any request and response type."""
+
+
+class KnownContext:
+    """Base of the contexts that the methods get behind the guard.
+
+    Attributes:
+        reason: of the error with which the call was ended, or empty.
+    """
+
+    principal: Principal | None = None
+    reason: str = ""
 
 
 class _Headers(Protocol):
@@ -63,8 +78,26 @@ def timeout_s(context: Context) -> float:
     return MAX_TIMEOUT_S if remaining is None else max(0.0, min(remaining * ANSWER_BEFORE, MAX_TIMEOUT_S))
 
 
+def principal(context: object) -> Principal | None:
+    """Return the caller; None only on a server without a guard."""
+    return context.principal if isinstance(context, KnownContext) else None
+
+
+def permissions(context: Context) -> Permissions | None:
+    """Return the caller's rights under the rules that are active now, or None if they are not enforced.
+
+    Raises:
+        Denied: its token is no longer valid.
+    """
+    caller = principal(context)
+    return None if caller is None else caller.permissions()
+
+
 def actor(context: Context, claimed: str) -> str:
-    """Return the client's name from its certificate, or `claimed` if it has none."""
+    """Return the client's name from its token or its certificate, or `claimed` if it has neither."""
+    caller = principal(context)
+    if caller is not None and caller.identity is not None and caller.identity.by != CERTIFICATE:
+        return caller.identity.name.encode(errors="replace")[:ACTOR_BYTES].decode(errors="ignore")
     for name in context.auth_context().get("x509_subject_alternative_name", ()):
         text = bytes(name).decode("ascii", "replace")
         if text.endswith(CLIENT_SUFFIX):
@@ -109,10 +142,12 @@ def _cut(text: str, chars: int) -> str:
     return text if len(text) <= chars else f"{text[:chars]}..."
 
 
-async def abort(context: Context, error: TallystickError) -> NoReturn:
+async def abort(context: Context | KnownContext, error: TallystickError) -> NoReturn:
     """End a call with an error."""
+    if isinstance(context, KnownContext):
+        context.reason = error.reason
     code, message, details = status_of(error)
-    await context.abort(_STATUS_CODES[code], message, (("grpc-status-details-bin", details),))
+    await cast("Context", context).abort(_STATUS_CODES[code], message, (("grpc-status-details-bin", details),))
     raise AssertionError("abort raises")
 
 

@@ -9,7 +9,8 @@ from typing import Any, Final, cast
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
-from grpc_reflection.v1alpha import reflection
+from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from tallystick.v1 import (
     backup_pb2,
@@ -43,16 +44,20 @@ from tallystick.v1 import (
     team_pb2,
     team_pb2_grpc,
 )
+from tallystick_node.access.active_rules import ActiveRules
+from tallystick_node.access.authentication import Authenticator
+from tallystick_node.access.guard import Guard
 from tallystick_node.api.backups import BackupServicer
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.call_dispatch import Methods
 from tallystick_node.api.call_frames import CallPort, FramesAddress
 from tallystick_node.api.call_limit import GRPC_FACTOR, CallLimit
 from tallystick_node.api.call_methods import Together
-from tallystick_node.api.call_stream import CallServicer, UnaryMethods
+from tallystick_node.api.call_stream import CallServicer
 from tallystick_node.api.causality import CausalityServicer
 from tallystick_node.api.cluster import ClusterServicer, MemberServicer
 from tallystick_node.api.contexts import ContextServicer
+from tallystick_node.api.guard.handlers import GuardedMethods
 from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.api.logs import StateServicer
 from tallystick_node.api.maintenance import MaintenanceServicer
@@ -134,13 +139,15 @@ class ClientServer:
         maintenance: MaintenanceServicer | None = None,
         interceptors: Sequence[grpc.aio.ServerInterceptor[Any, Any]] = (),
         reads: ReadServicer | None = None,
+        guard: Guard | None = None,
     ) -> None:
+        guard = guard or _without_rules()
         limit = self.limit = CallLimit(max_concurrent_calls)
         self._server = host.make_server(
             _OPTIONS, max_concurrent_calls=max_concurrent_calls * GRPC_FACTOR, interceptors=(*interceptors, limit)
         )
-        unary = UnaryMethods(self._server)
-        server = cast("grpc.aio.Server", unary)  # has the methods that the generated code calls
+        guarded = GuardedMethods(self._server, guard)
+        server = cast("grpc.aio.Server", guarded)  # has the methods that the generated code calls
         state_pb2_grpc.add_StateServiceServicer_to_server(state, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
         services = [_STATE, _CLUSTER, health.SERVICE_NAME, reflection.SERVICE_NAME]
@@ -193,17 +200,24 @@ class ClientServer:
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         self._port = CallPort(host.random_bytes)
-        self._calls = CallServicer(Methods(unary.methods, together, limit), self._port)
+        self._calls = CallServicer(Methods(guarded.unary, guarded.together(together), limit), self._port, guard)
         calls_pb2_grpc.add_CallServiceServicer_to_server(self._calls, self._server)
         services.append(calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name)
-        reflection.enable_server_reflection(services, self._server)
+        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(services), server)
 
-    async def start(self, address: str, tls: ServerTLS | None, frames: FramesAddress | None = None) -> None:
+    async def start(
+        self, address: str, tls: ServerTLS | None, frames: FramesAddress | None = None, token_address: str | None = None
+    ) -> None:
         """Listen on `host:port`, with mutual TLS if `tls` is given.
 
         Args:
             frames: address for calls over plain TCP or TLS connections, or None.
+            token_address: a second `host:port`, with `tls` but without client certificates: callers need a token.
         """
+        if token_address is not None:
+            if tls is None:
+                raise ValueError("token_address needs TLS")
+            self._server.add_secure_port(token_address, grpc.ssl_server_credentials([(tls.key, tls.cert)]))
         if frames is not None:
             await self._port.start(frames)
         if tls is None:
@@ -228,3 +242,8 @@ class ClientServer:
         await self._server.stop(grace_s)
         await self._calls.wait_ended()
         await self._port.close()
+
+
+def _without_rules() -> Guard:
+    active = ActiveRules()
+    return Guard(active, Authenticator(active))

@@ -21,7 +21,7 @@ class Connection:
     """A client's connection without its transport."""
 
     def __init__(self, methods: Methods, name: str) -> None:
-        caller = SimpleNamespace(peer=name, auth_context={}, metadata=())
+        caller = SimpleNamespace(peer=name, auth_context={}, metadata=(), principal=None)
         self.calls = CallDispatch(methods, caller, lambda: None)
         self.name = name
         self.sent = 0

@@ -1,0 +1,383 @@
+"""Checks calls of any protocol against the access rules, and audits them.
+
+    caller = guard.caller(credentials, peer)                   # once for a connection
+    call = guard.call(caller, "/metrics", [Need.in_cluster(Right.STATUS)])
+    try:
+        await call.admit()
+        ...
+    finally:
+        call.end(result)
+
+A stream also calls `open`, `admit_more` for its messages, and waits for `revoked`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
+
+from tallystick.errors import Denied, TallystickError
+from tallystick_node.access import guard_limits
+from tallystick_node.access.active_rules import RECHECK, ActiveRules
+from tallystick_node.access.audit.lines import Details
+from tallystick_node.access.audit.log import OK, AuditedStream, AuditLog, refusal
+from tallystick_node.access.authentication import Authenticator, unauthenticated
+from tallystick_node.access.identity import Credentials, Identity
+from tallystick_node.access.needs import Need, denied
+from tallystick_node.access.permissions import Permissions
+from tallystick_node.access.refusals import Refusals
+from tallystick_node.access.rules import Mode
+
+CANCELLED: Final = "CANCELLED"
+"""Result of a call whose client left, or whose deadline passed."""
+
+_NOBODY: Final = Permissions("", ())
+_FINAL: Final = ("none", "expired")
+"""Values of `why` for which newer rules are not waited for."""
+
+
+class Requirement(NamedTuple):
+    """The conditions for a kind of call. Each one needs an identity.
+
+    Attributes:
+        needs: returns the needs of a request, those of objects that it changes first. It is not called while there are
+            neither rules nor an audit log.
+        is_always_enforced: also in the modes `off` and `log`. Before the first document, the needs apply only if the
+            node has `access_admins`.
+        shows_alarms: it is served even if the audit log fails.
+    """
+
+    needs: Callable[[Any], Sequence[Need]]
+    is_always_enforced: bool = False
+    shows_alarms: bool = False
+
+
+def _unix_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+class Guard:
+    """The guard of a node.
+
+    Args:
+        catch_up: returns when this node has applied all acknowledged rules. It is awaited before a refusal, so that a
+            new grant or token works at once on every node.
+
+    Attributes:
+        refusals: counts and logs them.
+    """
+
+    def __init__(
+        self,
+        active: ActiveRules,
+        authenticator: Authenticator,
+        audit: AuditLog | None = None,
+        *,
+        unix_ms: Callable[[], int] = _unix_ms,
+        catch_up: Callable[[float], Awaitable[object]] | None = None,
+    ) -> None:
+        self.active: Final = active
+        self.authenticator: Final = authenticator
+        self.audit: Final = audit
+        self.unix_ms: Final = unix_ms
+        self.refusals: Final = Refusals(unix_ms)
+        self._catch_up = catch_up
+
+    def caller(self, credentials: Credentials, peer: str) -> Principal:
+        """Return the caller on a connection. `peer` is its IP address, or a peer as gRPC writes it."""
+        return Principal(self, credentials, peer)
+
+    def call(self, caller: Principal, name: str, needs: Sequence[Need], *, shows_alarms: bool = False) -> Admission:
+        """Return a call that is not checked yet. `name` is for the audit log."""
+        return Admission(caller, name, Requirement(tuple, shows_alarms=shows_alarms), needs)
+
+    async def catch_up(self) -> None:
+        """Wait briefly for rules that this node has not applied yet. A node that is cut off keeps those it has."""
+        if self._catch_up is None:
+            return
+        outer = RECHECK.set(None)
+        try:
+            with contextlib.suppress(TallystickError):
+                await self._catch_up(guard_limits.CATCH_UP_S)
+        finally:
+            RECHECK.reset(outer)
+
+
+class Principal:
+    """The caller on a connection. Its identity is kept until it expires or the rules change.
+
+    Attributes:
+        identity: as last found; None if it never had one.
+    """
+
+    __slots__ = ("_credentials", "_peer", "_permissions", "_position", "_source", "guard", "identity")
+
+    def __init__(self, guard: Guard, credentials: Credentials, peer: str) -> None:
+        self.guard = guard
+        self.identity: Identity | None = None
+        self._credentials = credentials
+        self._peer = peer
+        self._source = ""
+        self._position = -1
+        self._permissions = _NOBODY
+
+    @property
+    def needs_token(self) -> bool:
+        """Whether its connection has TLS without a client certificate."""
+        return self._credentials.needs_token
+
+    @property
+    def source(self) -> str:
+        """The caller's address, without a port."""
+        if not self._source:
+            kind, _, address = self._peer.partition(":")
+            is_of_grpc = kind in ("ipv4", "ipv6")
+            self._source = unquote(address.rpartition(":")[0]).strip("[]") if is_of_grpc else self._peer
+        return self._source
+
+    def granted(self) -> Permissions:
+        """Return the rights that the active rules give it, whatever their mode.
+
+        Raises:
+            Denied: `UNAUTHENTICATED`, its token is missing or not valid.
+        """
+        guard, identity = self.guard, self.identity
+        if self._position != guard.active.position or (
+            identity is not None
+            and identity.expires_unix_ms is not None
+            and identity.expires_unix_ms <= guard.unix_ms()
+        ):
+            self._position = -1
+            identity = self.identity = guard.authenticator.identify(self._credentials)
+            self._permissions = _NOBODY if identity is None else guard.active.policy.permissions(identity)
+            self._position = guard.active.position
+        return self._permissions
+
+    def permissions(self) -> Permissions | None:
+        """Return its rights now, or None if the rules are not enforced. Raises as `granted`."""
+        return self.granted() if self.guard.active.rules.mode is Mode.ENFORCE else None
+
+    def refusal(self, needs: Sequence[Need]) -> Denied | None:
+        """Return the error with which enforced rules refuse these needs, or None. Raises as `granted`."""
+        permissions = self.granted()
+        if self.identity is None:
+            return unauthenticated("none", "this call needs an identity: connect with a client certificate or a token")
+        if permissions.is_blocked:
+            return unauthenticated("blocked", f"{self.identity.name!r} is blocked by the access rules")
+        for need in needs:
+            if not need.is_met(permissions):
+                return denied(self.identity.name, need)
+        return None
+
+    def may(self, requirement: Requirement, request: Any) -> bool:
+        """Return whether a call would be served now. Nothing is counted or logged."""
+        try:
+            self.granted()
+            return self.guard.active.rules.mode is not Mode.ENFORCE or self.refusal(requirement.needs(request)) is None
+        except Denied:
+            return False
+
+
+class Admission:
+    """One call or stream, from its first check to its lines in the audit log.
+
+    Attributes:
+        stream: counts the messages of an open stream, if there is an audit log.
+    """
+
+    __slots__ = (
+        "_caller",
+        "_decided_at",
+        "_details",
+        "_found",
+        "_is_ended",
+        "_later",
+        "_name",
+        "_position",
+        "_request",
+        "_requirement",
+        "_started_s",
+        "stream",
+    )
+
+    def __init__(self, caller: Principal, name: str, requirement: Requirement, request: Any) -> None:
+        self._caller = caller
+        self._name = name
+        self._requirement = requirement
+        self._request = request
+        self._found: Sequence[Need] | None = None
+        self._later: dict[Need, None] | None = None
+        """Needs of a stream's messages, the newest last."""
+        self._position = self._decided_at = 0
+        """Positions of the newest rules that allowed all needs, and of those of the last check."""
+        self._details: Details | None = None
+        self._is_ended = False
+        self._started_s = 0.0 if caller.guard.audit is None else time.monotonic()
+        self.stream: AuditedStream | None = None
+
+    async def admit(self) -> None:
+        """Check the call before it is served.
+
+        Raises:
+            Denied: it is refused, also by the newest rules that this node can get.
+            Unavailable: `AUDIT_FAILED`.
+        """
+        self._check_audit()
+        if (error := self._decide(None)) is not None:
+            await self._refuse_unless_behind(error, None)
+
+    def admit_now(self) -> None:
+        """Check as `admit` does, by the rules that this node has."""
+        self._check_audit()
+        self._check()
+
+    async def admit_more(self, needs: Sequence[Need]) -> None:
+        """Check a message of a stream. The stream needs these rights from now on. Raises as `admit`."""
+        self._check_audit()
+        if self.stream is not None:
+            self.stream.received += 1
+            for need in needs:
+                self.stream.add_names(need.namespace, (need.pattern,) if need.pattern else ())
+        if (error := self._decide(needs)) is not None:
+            await self._refuse_unless_behind(error, needs)
+        later = self._later = self._later or {}
+        for need in needs:
+            later.pop(need, None)
+            later[need] = None
+        while len(later) > guard_limits.STREAM_NEEDS:
+            del later[next(iter(later))]
+
+    def recheck(self) -> None:
+        """Check again if the rules have changed; the function for `RECHECK`.
+
+        It does nothing after the end of the call, since tasks that the call has started then work for the node.
+        """
+        if self._position != self._caller.guard.active.position and not self._is_ended:
+            self._check()
+
+    def open(self) -> None:
+        """Audit the start of a stream that was admitted."""
+        caller = self._caller
+        if (audit := caller.guard.audit) is not None:
+            namespace, names = _named(self._needs())
+            self.stream = audit.open_stream(
+                caller.identity, caller.source, self._name, namespace, names, self._decided_at, self._details
+            )
+
+    async def revoked(self) -> Denied:
+        """Wait until the rules refuse an open stream or its token expires, and return the error."""
+        changed = asyncio.Event()
+        unsubscribe = self._caller.guard.active.subscribe(changed.set)
+        try:
+            while True:
+                changed.clear()
+                try:
+                    self._check()
+                except Denied as error:
+                    return error
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self._until_expiry_s()):
+                        await changed.wait()
+        finally:
+            unsubscribe()
+
+    def end(self, result: str = OK) -> None:
+        """Audit the end: `OK`, `CANCELLED` or the reason of an error. Further calls do nothing."""
+        caller = self._caller
+        if (audit := caller.guard.audit) is not None and not self._is_ended:
+            if self.stream is not None:
+                self.stream.details = self._details or {}
+                self.stream.end(result, self._decided_at)
+            else:
+                namespace, names = _named(self._needs())
+                duration_s, who = time.monotonic() - self._started_s, caller.identity
+                audit.record(
+                    who,
+                    caller.source,
+                    self._name,
+                    namespace,
+                    names,
+                    result,
+                    duration_s,
+                    self._decided_at,
+                    self._details,
+                )
+        self._is_ended = True
+        self._request, self._found = None, ()  # a task that the call has started may keep this object
+
+    def _needs(self) -> Sequence[Need]:
+        if self._found is None:
+            self._found = self._requirement.needs(self._request)
+        return self._found if self._later is None else [*self._found, *self._later]
+
+    def _check_audit(self) -> None:
+        audit = self._caller.guard.audit
+        if audit is not None and not self._requirement.shows_alarms:
+            audit.check()
+
+    def _check(self) -> None:
+        if (error := self._decide(None)) is not None:
+            self._note(error, is_dry_run=False)
+            raise error
+
+    def _decide(self, only: Sequence[Need] | None) -> Denied | None:
+        """Return the error that ends the call, or None. `only`: check these needs in place of all."""
+        caller = self._caller
+        active = caller.guard.active
+        self._decided_at = active.position
+        mode, is_always_enforced = active.rules.mode, self._requirement.is_always_enforced
+        try:
+            if mode is Mode.OFF and not is_always_enforced:
+                caller.granted()
+                error = None
+            elif is_always_enforced and not (active.has_document or active.admins):
+                error = caller.refusal(())
+            else:
+                error = caller.refusal(self._needs() if only is None else only)
+        except Denied as invalid:
+            return invalid
+        if error is not None and mode is Mode.LOG and not is_always_enforced:
+            self._note(error, is_dry_run=True)
+            error = None
+        if error is None and only is None:
+            self._position = active.position
+        return error
+
+    async def _refuse_unless_behind(self, error: Denied, only: Sequence[Need] | None) -> None:
+        if error.metadata.get("why") not in _FINAL:
+            await self._caller.guard.catch_up()
+        if (again := self._decide(only)) is not None:
+            self._note(again, is_dry_run=False)
+            raise again
+
+    def _note(self, error: Denied, *, is_dry_run: bool) -> None:
+        """Count and log a refusal, once for a call, and keep it for the audit log."""
+        caller, metadata = self._caller, error.metadata
+        right, why = metadata.get("right", ""), metadata.get("why", "")
+        details = refusal(error.reason, is_dry_run=is_dry_run, right=right, why=why)
+        if details != self._details:
+            self._details = details
+            caller.guard.refusals.add(error, caller.identity, caller.source, self._name, is_dry_run=is_dry_run)
+
+    def _until_expiry_s(self) -> float | None:
+        identity = self._caller.identity
+        if identity is None or identity.expires_unix_ms is None:
+            return None
+        left_s = (identity.expires_unix_ms - self._caller.guard.unix_ms()) / 1000
+        return min(max(left_s, guard_limits.EXPIRY_MIN_S), guard_limits.EXPIRY_MAX_S)
+
+
+def _named(needs: Sequence[Need]) -> tuple[str, list[str]]:
+    """Return the namespace and the names for an audit line. Those of a second namespace are `NAMESPACE NAME`."""
+    if not needs:
+        return "", []
+    namespace = needs[0].namespace
+    return namespace, [
+        pattern if need.namespace == namespace else f"{need.namespace} {pattern}"
+        for need in needs
+        if (pattern := need.pattern)
+    ]

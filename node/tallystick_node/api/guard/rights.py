@@ -1,0 +1,303 @@
+"""The table of rights: one row for each method. A method without a row is refused.
+
+Some names in requests need no right:
+- `observed` logs and contexts are a claim of the writer. The response is the same whether they exist or not.
+- A grant for an agent covers its branches, so the source of a fork or merge is the agent that is written.
+- The `checkpoint` of an append is taken of the append's agent, whichever agent it names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from tallystick_node.access.guard import Principal, Requirement
+from tallystick_node.access.needs import Need, Reach
+from tallystick_node.access.permissions import Kind
+from tallystick_node.access.rules import Right
+from tallystick_node.api.guard import owned_logs
+
+Needs: TypeAlias = Callable[[Any], Sequence[Need]]
+"""Returns the needs of a request."""
+
+READ, WRITE, DELETE, MANAGE = Right.READ, Right.WRITE, Right.DELETE, Right.MANAGE
+
+
+class Row(NamedTuple):
+    """The conditions for a method.
+
+    Attributes:
+        needs: of its request, or of the first message if the client sends a stream.
+        is_always_enforced, shows_alarms: see `Requirement`.
+        later: returns the needs of a further message, given the first one and that one.
+        trim: removes optional parts of the first message that the caller has no right to.
+    """
+
+    needs: Needs
+    is_always_enforced: bool = False
+    shows_alarms: bool = False
+    later: Callable[[Any, Any], Sequence[Need]] = lambda _first, _message: ()
+    trim: Callable[[Any, Principal], None] | None = None
+
+    @property
+    def requirement(self) -> Requirement:
+        """The conditions for a call with one request."""
+        return Requirement(self.needs, self.is_always_enforced, self.shows_alarms)
+
+
+def identity_only(_request: Any) -> Sequence[Need]:
+    """Return no needs."""
+    return ()
+
+
+def _agent_need(right: Right, namespace: str, name: str, request: Any, reach: Reach = Reach.NAME) -> Need:
+    need = Need(right, namespace, name, Kind.AGENT, reach)
+    return owned_logs.need_for(need, request) if name.startswith(owned_logs.RESERVED) else need
+
+
+def _agent(right: Right) -> Needs:
+    def needs(request: Any) -> Sequence[Need]:
+        ref = request.agent
+        return (_agent_need(right, ref.namespace, ref.agent, request),)
+
+    return needs
+
+
+def _context(right: Right) -> Needs:
+    return lambda request: (Need(right, request.context.namespace, request.context.name, Kind.CONTEXT),)
+
+
+def _prefix(right: Right) -> Needs:
+    return lambda request: (_agent_need(right, request.namespace, request.prefix, request, Reach.PREFIX),)
+
+
+def _any(right: Right) -> Needs:
+    """A grant of the right for anything in the namespace; also the row of a listing that its servicer filters."""
+    return lambda request: (Need(right, request.namespace, reach=Reach.ANY),)
+
+
+def _whole(right: Right) -> Needs:
+    return lambda request: (Need(right, request.namespace, reach=Reach.NAMESPACE),)
+
+
+def _cluster(right: Right) -> Needs:
+    needs = (Need.in_cluster(right),)
+    return lambda _request: needs
+
+
+def _watch(request: Any) -> Sequence[Need]:
+    match request.WhichOneof("filter"):
+        case "agent":
+            return (_agent_need(READ, request.namespace, request.agent, request),)
+        case "agent_prefix":
+            return (_agent_need(READ, request.namespace, request.agent_prefix, request, Reach.PREFIX),)
+        case _:
+            return _whole(READ)(request)
+
+
+def _list_contexts(request: Any) -> Sequence[Need]:
+    return (Need(READ, request.namespace, request.prefix, Kind.CONTEXT, Reach.PREFIX),)
+
+
+def _list_namespaces(_request: Any) -> Sequence[Need]:
+    return (Need(READ, reach=Reach.NAMESPACE),)
+
+
+def _copy_agent(request: Any) -> Sequence[Need]:
+    return (_agent_need(WRITE, request.agent.namespace, request.name, request), *_agent(READ)(request))
+
+
+def _renew_leases(request: Any) -> Sequence[Need]:
+    return [_agent_need(WRITE, each.agent.namespace, each.agent.agent, each) for each in request.leases]
+
+
+def _compare(request: Any) -> Sequence[Need]:
+    """The path between two mutations may lead through any log of the namespace."""
+    return [Need(READ, point.agent.namespace, reach=Reach.NAMESPACE) for point in (request.a, request.b)]
+
+
+def _changed(request: Any) -> Sequence[Need]:
+    namespace, observed = request.namespace, request.observed
+    return [
+        *(_agent_need(READ, namespace, each.agent, request) for each in observed.logs),
+        *(Need(READ, namespace, each.name, Kind.CONTEXT) for each in observed.contexts),
+    ] or _any(READ)(request)
+
+
+def _parts(transaction: Any) -> list[Need]:
+    """A part without mutations is a condition, which reveals where a log ends."""
+    return [
+        _agent_need(right, part.agent.namespace or transaction.namespace, part.agent.agent, part)
+        for right in (WRITE, READ)
+        for part in transaction.parts
+        if bool(part.mutations) == (right is WRITE)
+    ]
+
+
+def _transact(request: Any) -> Sequence[Need]:
+    return _parts(request) or _any(WRITE)(request)
+
+
+def _transact_and_delete(request: Any) -> Sequence[Need]:
+    namespace = request.transaction.namespace
+    return [
+        *(_agent_need(DELETE, namespace, prefix, request, Reach.PREFIX) for prefix in request.prefixes),
+        *(_agent_need(DELETE, namespace, each.agent, each) for each in request.agents),
+        *_parts(request.transaction),
+    ] or _any(DELETE)(request.transaction)
+
+
+def _take_team_checkpoint(request: Any) -> Sequence[Need]:
+    namespace = request.namespace
+    agents = [_agent_need(WRITE, ref.namespace or namespace, ref.agent, request) for ref in request.agents]
+    contexts = [Need(WRITE, namespace, each.name, Kind.CONTEXT) for each in request.contexts]
+    return [*(agents or _prefix(WRITE)(request)), *contexts]
+
+
+def _save_version(request: Any) -> Sequence[Need]:
+    """A version may be attached to a checkpoint of an agent."""
+    ref = request.agent
+    agents = [_agent_need(WRITE, ref.namespace or request.context.namespace, ref.agent, request)] if ref.agent else []
+    return [*_context(WRITE)(request), *agents]
+
+
+def _sync(message: Any) -> Sequence[Need]:
+    opening = message.open
+    return [*(_context(WRITE)(opening) if opening.new_roots else ()), *_context(READ)(opening)]
+
+
+def _without_new_roots(message: Any, caller: Principal) -> None:
+    """A reader opens the context as it is. The response has the roots that exist."""
+    if message.open.new_roots and not caller.may(Requirement(_context(WRITE)), message.open):
+        message.open.ClearField("new_roots")
+
+
+def _sync_later(first: Any, message: Any) -> Sequence[Need]:
+    return _context(WRITE)(first.open) if message.HasField("update") else ()
+
+
+def _rows(service: str, **rows: Needs | Row) -> dict[str, Row]:
+    return {f"/tallystick.v1.{service}/{name}": row if isinstance(row, Row) else Row(row) for name, row in rows.items()}
+
+
+RIGHTS: Final[Mapping[str, Row]] = {
+    **_rows(
+        "StateService",
+        Append=_agent(WRITE),
+        AppendStream=Row(_agent(WRITE), later=lambda _first, message: _agent(WRITE)(message)),
+        Read=_agent(READ),
+        ListMutations=_agent(READ),
+        Checkpoint=_agent(WRITE),
+        GetCheckpoint=_agent(READ),
+        ListCheckpoints=_agent(READ),
+        Watch=_watch,
+        ListAgents=_prefix(READ),
+        ListNamespaces=_list_namespaces,
+        DeleteAgent=_agent(DELETE),
+    ),
+    **_rows("ReadService", ReadStates=_agent(READ), ListStates=_prefix(READ), FindCheckpoints=_agent(READ)),
+    **_rows(
+        "StepService",
+        BeginStep=_agent(WRITE),
+        EndStep=_agent(WRITE),
+        CompleteStep=_agent(WRITE),
+        GetStep=_agent(READ),
+        ListSteps=_agent(READ),
+        BeginTurn=_agent(WRITE),
+        EndTurn=_agent(WRITE),
+    ),
+    **_rows(
+        "LeaseService",
+        AcquireLease=_agent(WRITE),
+        RenewLease=_agent(WRITE),
+        RenewLeases=_renew_leases,
+        ReleaseLease=_agent(WRITE),
+        DescribeLease=_agent(READ),
+        ListLeases=_prefix(READ),
+    ),
+    **_rows(
+        "BranchService",
+        Fork=_agent(WRITE),
+        ForkTeam=_prefix(WRITE),
+        ListBranches=_agent(READ),
+        DeleteBranch=_agent(DELETE),
+        FindMergeBase=_agent(READ),
+        CopyAgent=_copy_agent,
+    ),
+    **_rows(
+        "TeamService",
+        Transact=_transact,
+        TransactAndDelete=_transact_and_delete,
+        DeleteTeam=_prefix(DELETE),
+        TakeTeamCheckpoint=_take_team_checkpoint,
+        GetTeamCheckpoint=_whole(READ),
+        ListTeamCheckpoints=_whole(READ),
+        DeleteTeamCheckpoint=_whole(DELETE),
+        ReadTeam=_whole(READ),
+    ),
+    **_rows("CausalityService", Compare=_compare, Changed=_changed, WatchChanged=_changed),
+    **_rows(
+        "ContextService",
+        CreateContext=_context(WRITE),
+        DescribeContext=_context(READ),
+        ListContexts=_list_contexts,
+        DeleteContext=_context(DELETE),
+        AllocateWriters=_any(WRITE),
+        Sync=Row(_sync, later=_sync_later, trim=_without_new_roots),
+        Pull=_context(READ),
+        Presence=lambda message: _context(READ)(message.open),
+        History=_context(READ),
+        Blame=_context(READ),
+        ListOverlaps=_context(READ),
+        RestoreContext=_context(WRITE),
+        SaveVersion=_save_version,
+        ListVersions=_context(READ),
+        VerifyContexts=_whole(READ),
+        CompactContext=_context(MANAGE),
+    ),
+    **_rows(
+        "PayloadService",
+        FindMissing=_any(WRITE),
+        PutChunks=_any(WRITE),
+        PutPayload=_any(WRITE),
+        DescribePayload=_any(READ),
+        ListPayloads=_whole(READ),
+        GetPayload=_any(READ),
+    ),
+    **_rows(
+        "RetentionService",
+        SetRetention=_whole(MANAGE),
+        GetRetention=_any(READ),
+        PlanRetention=_whole(MANAGE),
+        RunRetention=_whole(MANAGE),
+        PinCheckpoint=_agent(MANAGE),
+        CompactLog=_agent(DELETE),
+        DeleteCheckpoints=_agent(DELETE),
+    ),
+    **_rows(
+        "SchemaService",
+        RegisterSchema=_whole(MANAGE),
+        CheckSchema=_any(READ),
+        GetSchema=_any(READ),
+        ListSchemas=_any(READ),
+    ),
+    **_rows("ClusterService", Status=Row(_cluster(Right.STATUS), shows_alarms=True)),
+    **_rows(
+        "MemberService",
+        AddMember=_cluster(Right.OPERATE),
+        PromoteMember=_cluster(Right.OPERATE),
+        RemoveMember=_cluster(Right.OPERATE),
+        ReplaceMember=_cluster(Right.OPERATE),
+        TransferLeadership=_cluster(Right.OPERATE),
+    ),
+    **_rows("MaintenanceService", CompactFiles=_cluster(Right.OPERATE)),
+    **_rows("BackupService", Backup=_cluster(Right.BACKUP)),
+    **_rows(
+        "AccessService",
+        GetAccess=Row(_cluster(Right.ADMIN), is_always_enforced=True),
+        SetAccess=Row(_cluster(Right.ADMIN), is_always_enforced=True),
+        WhoAmI=Row(identity_only, is_always_enforced=True),
+    ),
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Row(identity_only),
+}
+"""Rows by the path of the method. Health checks are open to all, and each call within `Calls` has its own row."""

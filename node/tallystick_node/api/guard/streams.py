@@ -1,0 +1,116 @@
+"""Guards streams: checks each message, and ends a stream when its access is revoked or its token expires.
+
+The method runs in a task of its own, since a handler whose own task is cancelled sends no status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import AsyncIterator, Callable
+from typing import Any, NoReturn
+
+import grpc
+
+from tallystick.errors import TallystickError
+from tallystick_node.access.active_rules import RECHECK
+from tallystick_node.access.audit.log import OK
+from tallystick_node.access.guard import CANCELLED, Admission, Guard, Requirement
+from tallystick_node.api import calls
+from tallystick_node.api.calls import Context
+from tallystick_node.api.guard.callers import GrpcContext
+from tallystick_node.api.guard.rights import Row, identity_only
+
+
+class GuardedStream(GrpcContext):
+    """One stream, and the context that its method gets."""
+
+    def __init__(self, guard: Guard, context: Context, name: str, row: Row) -> None:
+        super().__init__(guard, context)
+        self._name = name
+        self._row = row
+        self._first_write: asyncio.Future[None] | None = None
+        self._status: tuple[grpc.StatusCode, str, Any] | None = None
+
+    async def serve(self, method: Callable[[Any, Any], Any], request: Any, *, has_messages: bool) -> None:
+        """Run a method, which yields or writes its responses. With `has_messages`, `request` is the client's stream."""
+        requirement = (
+            Requirement(identity_only, self._row.is_always_enforced) if has_messages else self._row.requirement
+        )
+        call = self._call = Admission(self.principal, self._name, requirement, request)
+        result = CANCELLED
+        try:
+            try:
+                await call.admit()
+                call.open()
+                await self._run_until_revoked(method, self._checked(request) if has_messages else request)
+            except TallystickError as error:
+                await calls.abort(self, error)
+            result = OK
+        except grpc.aio.AbortError:
+            result = self.reason or result
+            if self._status is None:
+                raise
+        finally:
+            call.end(result)
+        if self._status is not None:
+            await self._send_status(*self._status)
+
+    async def write(self, message: Any) -> None:
+        """Send a response."""
+        if self._first_write is None:  # gRPC notes only after a write that it has sent the headers, so it must finish
+            self._first_write = asyncio.ensure_future(self._context.write(message))
+            self._first_write.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            await asyncio.shield(self._first_write)
+        else:
+            await self._context.write(message)
+        if self._call.stream is not None:
+            self._call.stream.sent += 1
+
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        """End the method. The status is sent after that, so a client that reads nothing holds none of its resources."""
+        self._status = (code, details, trailing_metadata)
+        raise grpc.aio.AbortError
+
+    async def _send_status(self, code: grpc.StatusCode, details: str, trailing_metadata: Any) -> None:
+        if self._first_write is not None:
+            await asyncio.wait((self._first_write,))
+        await self._context.abort(code, details, trailing_metadata)
+
+    async def _run_until_revoked(self, method: Callable[[Any, Any], Any], request: Any) -> None:
+        revoked = asyncio.create_task(self._call.revoked(), name="until revoked")
+        running = asyncio.create_task(self._run(method, request), name=self._name)
+        running.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
+        try:
+            await asyncio.wait((running, revoked), return_when=asyncio.FIRST_COMPLETED)
+            if running.done():
+                return running.result()
+            raise revoked.result()
+        finally:
+            revoked.cancel()
+            running.cancel()
+            await asyncio.wait((running, revoked))
+
+    async def _run(self, method: Callable[[Any, Any], Any], request: Any) -> None:
+        RECHECK.set(self._call.recheck)
+        responses = method(request, self)
+        if inspect.isawaitable(responses):
+            await responses
+            return
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                self._call.recheck()  # the task that waits for a revocation may not have run yet
+                await self.write(response)
+
+    async def _checked(self, messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        row, first = self._row, None
+        async for message in messages:
+            if first is None:
+                first = message
+                if row.trim is not None:
+                    row.trim(message, self.principal)
+                await self._call.admit_more(row.needs(message))
+            else:
+                await self._call.admit_more(row.later(first, message))
+            yield message
