@@ -57,7 +57,7 @@ class AccessCluster(Cluster):
         **options: Any,
     ) -> None:
         self.certs = make_certs(folder / "certs", ADMIN, node_ids=node_ids)
-        flags = [*flags, *(f"--access-admins={name}" for name in admins)]
+        flags = [*flags, *(f"--access-admin={name}" for name in admins)]
         super().__init__(folder, node_ids=node_ids, certs=self.certs, flags=flags, **options)
 
     def certificate(self, name: str) -> tuple[Path, Path]:
