@@ -205,7 +205,7 @@ class AuditLog:
         self._stalled_at_s = math.inf
 
     def _turn(self, *, is_last: bool) -> None:
-        """Write the lines that are queued now. After a failure, only a sync shows that the disk works again."""
+        """Write the lines that are queued now. A sync that failed stays due."""
         self._expect_progress()
         self._writer.open()
         for _ in range(len(self._queue) // limits.BATCH_LINES + 2):
@@ -215,9 +215,8 @@ class AuditLog:
         self._write_counts()
         if is_last:
             self._writer.write([event_body("stopped", {})])
-        if is_last or self._failure:
             self._sync()
-        if time.monotonic() >= self._head_at_s and not is_last:
+        elif time.monotonic() >= self._head_at_s:
             self._log_head()
 
     def _write_batch(self) -> None:

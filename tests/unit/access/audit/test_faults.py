@@ -313,3 +313,10 @@ def test_a_bug_in_the_thread_refuses_calls(tmp_path, monkeypatch, caplog):
         record(audit, "x")
         wait(lambda: audit.alarm)
     assert logged(caplog, "audit_bug")
+
+
+def test_a_file_that_was_emptied_during_a_stop_is_kept(tmp_path):
+    run(tmp_path, "secret")
+    os.truncate(paths(tmp_path / "audit")[0], 0)
+    run(tmp_path, "y")
+    assert kinds(tmp_path / "audit") == ["missing"]

@@ -229,3 +229,24 @@ def test_files_of_a_newer_format_are_left_alone(tmp_path):
     with pytest.raises(UnknownFormatError):
         audit_of(tmp_path).start()
     assert "wrong_file" in kinds(tmp_path / "audit")
+
+
+def test_each_file_is_synced_at_its_start_and_its_end(tmp_path, monkeypatch):
+    synced = set()
+    monkeypatch.setattr(files, "sync_data", lambda fd: synced.add((os.fstat(fd).st_ino, os.fstat(fd).st_size)))
+    monkeypatch.setattr(limits, "FILE_BYTES", 2000)
+    run(tmp_path, *range(30))
+    for path in paths(tmp_path / "audit"):
+        sizes = (path.read_bytes().index(b"\n") + 1, path.stat().st_size)
+        assert {(path.stat().st_ino, size) for size in sizes} <= synced
+
+
+@pytest.mark.parametrize("has_saved_head", [False, True])
+def test_deleted_files_are_remembered_at_a_higher_limit(tmp_path, monkeypatch, has_saved_head):
+    run(tmp_path, *range(40), audit_kept_bytes=4000)
+    if not has_saved_head:
+        (tmp_path / files.HEAD_NAME).unlink()
+    monkeypatch.setattr(limits, "FILE_BYTES", 1000)
+    run(tmp_path, *range(10))
+    deleted = [line["deleted"] for line in lines(tmp_path / "audit") if "deleted" in line]
+    assert deleted[-1] == max(deleted) > 0

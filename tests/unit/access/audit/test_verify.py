@@ -76,6 +76,7 @@ def every_byte_matters(folder, changes):
         content = path.read_bytes()
         for at, byte in enumerate(content):
             for changed in changes(byte):
+                path.unlink()  # ext4 syncs a file that is overwritten
                 path.write_bytes(content[:at] + changed + content[at + 1 :])
                 report = verify_log([folder], known)
                 if not report.problems:  # only if the lines are the same
@@ -198,3 +199,10 @@ def test_wrong_arguments_are_explained(folder, tmp_path):
         result = verify(*words)
         assert (result.exit_code, part in result.stderr) == (ExitCode.USAGE, True)
     assert verify(tmp_path / "empty", "--head", head(folder)).exit_code == ExitCode.CORRUPT
+
+
+def test_only_the_newest_file_may_end_within_a_line(folder):
+    first, _, last = paths(folder)
+    for path, expected in ((last, []), (first, ["changed"])):
+        path.write_bytes(path.read_bytes() + b'{"n":')
+        assert kinds(folder) == expected
