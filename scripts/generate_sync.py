@@ -36,6 +36,7 @@ CLASSES: Final = (
     ("outbox/outbox", "Outbox"),
     ("payloads/payloads", "Payloads"),
     ("_members", "Members"),
+    ("access", "Access"),
     ("agents/append_stream", "AppendStream"),
     ("agents/append_stream", "PendingAppend"),
     ("leases/lease", "Lease"),

@@ -25,6 +25,7 @@ from tallystick._rpc.endpoints import Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.tls import TLS, Certificates
+from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.parts import Parts
 from tallystick.agents.state_list import list_states
@@ -204,6 +205,11 @@ class Client(ContextMethods, EventMethods):
     def members(self) -> Members:
         """The members of the cluster: list and change them."""
         return self._members
+
+    @property
+    def access(self) -> Access:
+        """The access rules of the cluster, and the identity of this client."""
+        return Access(self._calls)
 
     @property
     def schemas(self) -> Schemas:

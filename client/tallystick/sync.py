@@ -58,6 +58,7 @@ from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
 from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
 from tallystick._sync_run import run_sync
+from tallystick.access import Access, AccessRules, Caller
 from tallystick.agents.agent import Agent, ResultT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.log_reader import DEFAULT_TAIL
@@ -209,6 +210,11 @@ class SyncClient:
     def members(self) -> SyncMembers:
         """The members of the cluster: list and change them."""
         return SyncMembers(self._portal, self._inner.members)
+
+    @property
+    def access(self) -> SyncAccess:
+        """The access rules of the cluster, and the identity of this client."""
+        return SyncAccess(self._portal, self._inner.access)
 
     @property
     def schemas(self) -> SyncSchemas:
@@ -2371,6 +2377,62 @@ class SyncMembers:
         return self._portal.run(self._inner.transfer_leadership(to, timeout_s=timeout_s))
 
 
+class SyncAccess:
+    """The access rules of the cluster. Created by `Client.access`; holds no connection."""
+
+    def __init__(self, portal: Portal, inner: Access) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def get(self, *, timeout_s: float | None = None) -> AccessRules:
+        """Return the newest access document and its revision.
+
+        Raises:
+            Denied: there is a document, and it does not give this client the right `admin`.
+            Unavailable: no majority answered; with `BEHIND`, the nodes run a version without access rules.
+        """
+        return self._portal.run(self._inner.get(timeout_s=timeout_s))
+
+    def set(
+        self,
+        document: Mapping[str, JSONLike],
+        *,
+        expected: Revision,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Revision:
+        """Replace the access document, and return its revision. From then on, no write is committed under older rules.
+
+        Example:
+            rules = client.access.get()
+            rules.document["blocked"].append("planner-7")
+            client.access.set(rules.document, expected=rules.revision)
+
+        Args:
+            expected: the revision that `get` returned.
+
+        Raises:
+            Conflict: `ACCESS_CONFLICT`, the rules have changed since: read them again.
+            Invalid: the document is not valid (`metadata["path"]` is the place), it would leave this client without the
+                right `admin`, or the cluster has no TLS.
+            Denied: this client does not have the right `admin`.
+            Unavailable: nothing happened; with `BEHIND`, a node still runs a version without access rules.
+            Undecided: it may have been replaced: repeat the call with `metadata["idempotency_key"]`.
+        """
+        return self._portal.run(
+            self._inner.set(document, expected=expected, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
+
+    def whoami(self, *, timeout_s: float | None = None) -> Caller:
+        """Return the identity of this client and its grants. It needs no right, and no majority of the nodes.
+
+        Raises:
+            Denied: `UNAUTHENTICATED`, this client has no valid identity, or is blocked.
+            Invalid: the cluster has no TLS.
+        """
+        return self._portal.run(self._inner.whoami(timeout_s=timeout_s))
+
+
 class SyncAppendStream:
     """A pipeline of appends to one agent's log. Created by `Agent.stream`; use it with `with`.
 
@@ -4135,6 +4197,7 @@ class SyncClaim:
 
 
 __all__ = [
+    "SyncAccess",
     "SyncAgent",
     "SyncAppendStream",
     "SyncBoardView",

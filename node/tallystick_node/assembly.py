@@ -13,6 +13,7 @@ from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.audit.log import open_audit
 from tallystick_node.access.authentication import Authenticator
 from tallystick_node.access.guard import Guard
+from tallystick_node.api.access import AccessServicer
 from tallystick_node.api.backups import BackupServicer
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.causality import CausalityServicer
@@ -58,6 +59,7 @@ from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.schemas.validators import Validators
+from tallystick_node.services.access import AccessService
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.branches import BranchService
 from tallystick_node.services.causality import CausalityService
@@ -133,7 +135,7 @@ class NodeParts:
     def _build_consensus(self, tuning: Tuning) -> None:
         config, host, journal = self._config, self._host, self._data.journal
         self.feed = Feed(self.database.reads, replay_limit_events=config.watch_history_events)
-        self._applier = EntryApplier(self.database, self._publish, self._on_leases)
+        self._applier = EntryApplier(self.database, self._publish, self._on_leases, self.access)
         self.time = ClusterClock(host.uptime_s, host.unix_ms, jump_wait_s=tuning.clock_jump_wait_s)
         seed = host.random_bytes(16)
         self.replica: Replica[Outcomes] = Replica(
@@ -351,10 +353,18 @@ class NodeParts:
                 headers,
             ),
             backups=self._backup_service(),
+            access=self._access_service(headers),
             maintenance=self.maintenance,
             interceptors=self._interceptors,
             reads=ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
             guard=self.guard,
+        )
+
+    def _access_service(self, headers: Headers) -> AccessServicer:
+        config, stored = self._config, self.database.reads.access
+        service = AccessService(self._log, stored, self.access, self.time.unix_ms, lambda: self.replica.version)
+        return AccessServicer(
+            service, headers, has_tls=config.tls is not None, has_peers=config.peer_address is not None
         )
 
     def _backup_service(self) -> BackupServicer:

@@ -88,7 +88,7 @@ class AccessCluster(Cluster):
         """Replaces the rules, and returns when the running nodes have applied them."""
         document = {"format": 1, "mode": mode, "grants": list(grants), "blocked": list(blocked), "tokens": tokens or {}}
         async with self.connect() as admin:
-            await admin.access.set(document)
+            await admin.access.set(document, expected=(await admin.access.get()).revision)
         await self.wait_equal(among=[status.node_id for status in await self.statuses()])
 
 

@@ -19,6 +19,7 @@ from tallystick._rpc.environment import Environment, SystemEnvironment, Transpor
 from tallystick._rpc.tls import Certificates
 from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import (
+    access_pb2_grpc,
     backup_pb2_grpc,
     branch_pb2_grpc,
     causality_pb2_grpc,
@@ -36,6 +37,7 @@ from tallystick.v1 import (
 )
 
 if TYPE_CHECKING:
+    from tallystick.v1.access_pb2_grpc import AccessServiceAsyncStub
     from tallystick.v1.backup_pb2_grpc import BackupServiceAsyncStub
     from tallystick.v1.branch_pb2_grpc import BranchServiceAsyncStub
     from tallystick.v1.causality_pb2_grpc import CausalityServiceAsyncStub
@@ -121,6 +123,7 @@ class Endpoint:
     causality: CausalityServiceAsyncStub
     payloads: PayloadServiceAsyncStub
     retention: RetentionServiceAsyncStub
+    access: AccessServiceAsyncStub
     backups: BackupServiceAsyncStub
     maintenance: MaintenanceServiceAsyncStub
 
@@ -214,6 +217,7 @@ class Endpoint:
             self.schemas = schema_pb2_grpc.SchemaServiceStub(channel)
             self.causality = causality_pb2_grpc.CausalityServiceStub(channel)
             self.retention = retention_pb2_grpc.RetentionServiceStub(channel)
+            self.access = access_pb2_grpc.AccessServiceStub(channel)
             self.backups = backup_pb2_grpc.BackupServiceStub(channel)
             self.maintenance = maintenance_pb2_grpc.MaintenanceServiceStub(channel)
         return self._channel

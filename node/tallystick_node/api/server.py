@@ -13,6 +13,8 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from tallystick.v1 import (
+    access_pb2,
+    access_pb2_grpc,
     backup_pb2,
     backup_pb2_grpc,
     branch_pb2,
@@ -47,6 +49,7 @@ from tallystick.v1 import (
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.authentication import Authenticator
 from tallystick_node.access.guard import Guard
+from tallystick_node.api.access import AccessServicer
 from tallystick_node.api.backups import BackupServicer
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.call_dispatch import Methods
@@ -75,6 +78,7 @@ MAX_REQUEST_BYTES: Final = 8 * 1024 * 1024
 MAX_RESPONSE_BYTES: Final = 24 * 1024 * 1024
 """Maximum size of a response: the largest state with a page of mutations."""
 
+_ACCESS: Final = access_pb2.DESCRIPTOR.services_by_name["AccessService"].full_name
 _BACKUPS: Final = backup_pb2.DESCRIPTOR.services_by_name["BackupService"].full_name
 _STATE: Final = state_pb2.DESCRIPTOR.services_by_name["StateService"].full_name
 _READS: Final = reads_pb2.DESCRIPTOR.services_by_name["ReadService"].full_name
@@ -136,6 +140,7 @@ class ClientServer:
         retention: RetentionServicer | None = None,
         schemas: SchemaServicer | None = None,
         backups: BackupServicer | None = None,
+        access: AccessServicer | None = None,
         maintenance: MaintenanceServicer | None = None,
         interceptors: Sequence[grpc.aio.ServerInterceptor[Any, Any]] = (),
         reads: ReadServicer | None = None,
@@ -192,6 +197,9 @@ class ClientServer:
         if backups is not None:
             backup_pb2_grpc.add_BackupServiceServicer_to_server(backups, server)
             services.append(_BACKUPS)
+        if access is not None:
+            access_pb2_grpc.add_AccessServiceServicer_to_server(access, server)
+            services.append(_ACCESS)
         if maintenance is not None:
             maintenance_pb2_grpc.add_MaintenanceServiceServicer_to_server(maintenance, server)
             services.append(_MAINTENANCE)

@@ -8,10 +8,10 @@ from typing import Final
 
 from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
 
-MAX_COMMAND_BYTES: Final = 2 * 1024 * 1024
-"""One command, encoded. Larger ones are refused."""
+MAX_COMMAND_BYTES: Final = 2 * 1024 * 1024 + 16
+"""One command, encoded, with the position of the access rules. Larger ones are refused."""
 
-MAX_ENTRY_BYTES: Final = MAX_COMMAND_BYTES + 64 * 1024
+MAX_ENTRY_BYTES: Final = (2 * 1024 + 64) * 1024
 """One log entry, encoded. Commands are combined in one entry up to this size."""
 
 MAX_ENTRY_PROPOSALS: Final = 4096

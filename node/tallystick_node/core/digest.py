@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import Final, assert_never
 
+from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
@@ -93,4 +94,6 @@ def _hash_event(event: Event) -> bytes:
             head = b"retention" + pack_u64(age_s) + pack_u64(mutations) + pack_u64(size_bytes)
             head += pack_u64(event.time_unix_ms)
             return hash_parts(head, event.namespace.encode(), archive.encode(), event.actor.encode())
+        case AccessEvent():
+            return hash_parts(b"access" + pack_u64(event.time_unix_ms), event.actor.encode(), event.document)
     assert_never(event)

@@ -2,8 +2,8 @@
 
 - Every replica gets the same result. Time, ids and keys are part of the command.
 - A refused command changes nothing. Its `Refusal` is a value, not an exception.
-- A known idempotency key is found before any other check, so a retry succeeds even if the log has changed. A refused
-  request does not use up its key.
+- A known idempotency key is found before any other check but that of `Checked`, so a retry succeeds even if the log
+  has changed. A refused request does not use up its key.
 - Any exception other than `Refused` means a bug or damaged data, and stops the node.
 - Refusals, retries, renewals of leases and commands that change nothing have no events.
 """
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from tallystick.errors import Refused
 from tallystick_node.core import (
+    access,
     agent_deletions,
     branches,
     checkpoint_deletions,
@@ -27,6 +28,7 @@ from tallystick_node.core import (
     teams,
     transactions,
 )
+from tallystick_node.core.access import AccessEvent, AccessResult, Checked, OlderRules, SetAccess
 from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents
 from tallystick_node.core.branches import (
     BranchCommand,
@@ -124,7 +126,7 @@ ContextCommand: TypeAlias = (
 ReceiptCommand: TypeAlias = DeleteAgents | DeleteCheckpoints | CopyAgent
 """Commands since version 3. A retry is recognized by its receipt (`receipts.py`)."""
 
-Command: TypeAlias = (
+Unchecked: TypeAlias = (
     AgentCommand
     | ReceiptCommand
     | LeaseCommand
@@ -135,7 +137,11 @@ Command: TypeAlias = (
     | PayloadCommand
     | RetentionCommand
     | RegisterSchema
+    | SetAccess
 )
+"""A command without the position of the access rules."""
+
+Command: TypeAlias = Unchecked | Checked
 
 
 AgentEvent: TypeAlias = (
@@ -159,6 +165,7 @@ PlainEvent: TypeAlias = (
     | AnyPayloadEvent
     | RetentionEvent
     | SchemaEvent
+    | AccessEvent
 )
 """Events that belong to no log."""
 
@@ -186,12 +193,22 @@ Outcome: TypeAlias = (
     | PayloadOutcome
     | RetentionOutcome
     | SchemaResult
+    | AccessResult
+    | OlderRules
     | Refusal
 )
 
 
 def apply(tables: Tables, command: Command) -> Applied:
     """Apply one command and return its result and events."""
+    if isinstance(command, Checked):
+        if command.access < tables.access.position:
+            return Applied(OlderRules(tables.access.position))
+        return _decide(tables, command.command)
+    return _decide(tables, command)
+
+
+def _decide(tables: Tables, command: Unchecked) -> Applied:
     try:
         match command:
             case Append():
@@ -222,6 +239,8 @@ def apply(tables: Tables, command: Command) -> Applied:
                 return copies.decide(tables, command)
             case RegisterSchema():
                 return schemas.decide(tables, command)
+            case SetAccess():
+                return access.decide(tables, command)
             case _:
                 return contexts.decide(tables, command)
     except Refused as refused:

@@ -14,6 +14,7 @@ from tallystick_node.core.payload_types import PayloadTables
 from tallystick_node.core.retention_types import RetentionTables
 
 if TYPE_CHECKING:
+    from tallystick_node.core.access import AccessTables
     from tallystick_node.core.agent_deletions import AgentDeletionTables
     from tallystick_node.core.branches import BranchDeletedEvent, BranchTables, ForkedEvent
     from tallystick_node.core.causality import ObservationTables
@@ -77,6 +78,9 @@ class Tables(Protocol):
 
     @property
     def copies(self) -> CopyTables: ...
+
+    @property
+    def access(self) -> AccessTables: ...
 
     def add_event(self, event: PlainEvent) -> None:
         """Add an event that belongs to no log, at the next position."""

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from tallystick._model.fields import Converter, Fields, Rule
 from tallystick.log.v1 import log_pb2
+from tallystick_node.core.access import SetAccess
 from tallystick_node.core.branches import DeleteBranch
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.context_types import (
@@ -32,7 +33,7 @@ from tallystick_node.core.logs import Checkpoint, DeleteAgent
 from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
 from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind
-from tallystick_node.core.state_machine import Command
+from tallystick_node.core.state_machine import Command, Unchecked
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.types import Idempotency, Target
@@ -91,6 +92,7 @@ _FORMATS: Final[Mapping[type[Command], _Format]] = {
     DeleteBranch: _format(DeleteBranch, log_pb2.DeleteBranch),
     DeleteCheckpoints: _format(DeleteCheckpoints, log_pb2.DeleteCheckpoints),
     CopyAgent: _format(CopyAgent, log_pb2.CopyAgent),
+    SetAccess: _format(SetAccess, log_pb2.SetAccess),
     AcquireLease: _format(AcquireLease, log_pb2.AcquireLease),
     RenewLease: _format(RenewLease, log_pb2.RenewLease),
     ReleaseLease: _format(ReleaseLease, log_pb2.ReleaseLease),
@@ -156,7 +158,7 @@ def decode_checkpoint(message: log_pb2.Checkpoint, time_unix_ms: int) -> Checkpo
     return command
 
 
-def decode_fields(message: log_pb2.Command) -> Command:
+def decode_fields(message: log_pb2.Command) -> Unchecked:
     """Return the command of a message.
 
     Raises:
@@ -166,5 +168,5 @@ def decode_fields(message: log_pb2.Command) -> Command:
     field = message.WhichOneof("body") or ""
     if field not in _DECODERS:
         raise UnsupportedFormat("unknown command; upgrade this node")
-    command: Command = _DECODERS[field](getattr(message, field), time_unix_ms=message.time_unix_ms)
+    command: Unchecked = _DECODERS[field](getattr(message, field), time_unix_ms=message.time_unix_ms)
     return command

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from tallystick.log.v1 import log_pb2
 from tallystick.v1 import common_pb2
 from tallystick_node.core import limits
+from tallystick_node.core.access import Checked, SetAccess
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.branches import DeleteBranch, Fork, ForkTeam
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
@@ -28,11 +29,12 @@ from tallystick_node.core.names import check_name
 from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
 from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, SetRetention
 from tallystick_node.core.schemas import RegisterSchema
-from tallystick_node.core.state_machine import AgentCommand, Command
+from tallystick_node.core.state_machine import AgentCommand, Command, Unchecked
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand
 from tallystick_node.core.teams import DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Transact
 from tallystick_node.core.types import Idempotency, Target
+from tallystick_node.encoding.access import access_field, encode_access_command
 from tallystick_node.encoding.bodies import decode_checkpoint, decode_fields, encode_fields
 from tallystick_node.encoding.branches import decode_fork, encode_branch_command
 from tallystick_node.encoding.causality import admit_observed, without_observed_logs
@@ -107,6 +109,10 @@ def encode_command(command: Command) -> bytes:
         return _serialized(encode_retention_command(command))
     if isinstance(command, (DeleteAgents, DeleteCheckpoints, CopyAgent)):
         return _serialized(encode_receipt_command(command))
+    if isinstance(command, SetAccess):
+        return _serialized(encode_access_command(command))
+    if isinstance(command, Checked):
+        return encode_command(command.command) + access_field(command.access)
     return _serialized(encode_context_command(command))
 
 
@@ -186,9 +192,11 @@ def decode_commands(data: bytes) -> list[Command]:
         UnsupportedFormat: this version does not know the command.
     """
     message = _parse(data)
-    if message.HasField("batch"):
-        return [_decode(command) for command in message.batch.commands]
-    return [_decode(message)]
+    commands = message.batch.commands if message.HasField("batch") else (message,)
+    if message.HasField("access"):
+        access = message.access
+        return [Checked(_decode(command), access) for command in commands]
+    return [_decode(command) for command in commands]
 
 
 def _parse(data: bytes) -> log_pb2.Command:
@@ -198,7 +206,7 @@ def _parse(data: bytes) -> log_pb2.Command:
         raise Malformed(f"a command: {error}") from error
 
 
-def _decode(message: log_pb2.Command) -> Command:
+def _decode(message: log_pb2.Command) -> Unchecked:
     match message.WhichOneof("body"):
         case "append":
             return _decode_append(message.time_unix_ms, message.append)

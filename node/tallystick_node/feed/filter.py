@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from tallystick.errors import Invalid
+from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
 from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
 from tallystick_node.core.retention_types import RetentionEvent
@@ -53,7 +54,7 @@ class EventFilter:
             event, (ContextEvent, TeamCheckpointEvent, TeamCheckpointDeletedEvent, RetentionEvent, SchemaEvent)
         ):
             return event.namespace == self.namespace and self.agent is None and self.prefix is None
-        if isinstance(event, (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent)):
+        if isinstance(event, (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent, AccessEvent)):
             return False
         target = event.target
         if target.namespace != self.namespace:

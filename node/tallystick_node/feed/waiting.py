@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
+from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
 from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
 from tallystick_node.core.retention_types import RetentionEvent
@@ -63,7 +64,7 @@ class WaitingWatchers:
                 event, (ContextEvent, TeamCheckpointEvent, TeamCheckpointDeletedEvent, RetentionEvent, SchemaEvent)
             ):
                 self._wake_namespace(event.namespace, None, event.position)
-            elif not isinstance(event, (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent)):
+            elif not isinstance(event, (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent, AccessEvent)):
                 namespace, agent = event.target.namespace, event.target.agent
                 _wake(self._by_agent.pop((namespace, agent), {}), event.position - 1)
                 self._wake_namespace(namespace, agent, event.position)

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import heapq
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
+from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.consensus.entries import decode_entry
 from tallystick_node.consensus.interfaces import CommittedEntry, StateNotLoadedError
 from tallystick_node.consensus.settings import APPLY_BATCH_BYTES, APPLY_BATCH_ENTRIES
@@ -30,9 +31,16 @@ Outcomes: TypeAlias = tuple[Outcome, ...]
 
 
 class EntryApplier:
-    """The state machine that Raft drives."""
+    """The state machine that Raft drives.
 
-    def __init__(self, database: Database, publish: Publish, on_leases: OnLeases | None = None) -> None:
+    Attributes:
+        rules: always has the access document of the applied state. It changes before watchers and callers continue.
+    """
+
+    def __init__(
+        self, database: Database, publish: Publish, on_leases: OnLeases | None = None, rules: ActiveRules | None = None
+    ) -> None:
+        self.rules: Final = ActiveRules() if rules is None else rules
         self._database = database
         self._publish = publish
         self._on_leases = on_leases
@@ -40,6 +48,7 @@ class EntryApplier:
         self._waiters = 0
         self._loaded_for = 0
         """Index of the first entry whose states were loaded last. Loading is not tried twice for the same entry."""
+        self._update_rules()
 
     @property
     def applied_index(self) -> int:
@@ -83,6 +92,7 @@ class EntryApplier:
         )
         events = [event for results in applied for result in results for event in result.events]
         if events:
+            self._update_rules()
             self._publish(events, self.position)
             self._release()
         self._report_leases(applied)
@@ -107,8 +117,14 @@ class EntryApplier:
 
     def on_state_replaced(self) -> None:
         """Notify watchers and waiting calls that a snapshot replaced the applied state."""
+        self._update_rules()
         self._publish((), self.position)
         self._release()
+
+    def _update_rules(self) -> None:
+        stored = self._database.reads.access
+        if stored.position != self.rules.position:
+            self.rules.update(stored.position, stored.current().document)
 
     async def wait_applied(self, position: int) -> None:
         """Wait until this node has applied a global position. It has no timeout of its own."""

@@ -13,11 +13,15 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from tallystick.errors import Compacted, Corrupt, Invalid, NoLeader, Reason, TallystickError, Unavailable, error_for
+from tallystick_node.access.active_rules import RECHECK
+from tallystick_node.access.limits import RECHECKS
 from tallystick_node.consensus.linearizable_reads import ReadBarrier
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.core import limits
+from tallystick_node.core.access import OlderRules
 from tallystick_node.core.state_machine import Outcome
 from tallystick_node.core.types import Refusal
+from tallystick_node.encoding.access import access_field
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, StorageError
 
@@ -97,10 +101,31 @@ class ReplicatedLog:
     async def propose(self, data: bytes, timeout_s: float) -> Outcomes:
         """Propose encoded commands and return their outcomes.
 
+        A client's commands are committed only under the access rules that they were checked against. If these change
+        first, the commands are checked and proposed again.
+
         Raises:
+            Denied: the rules refuse the call now; these commands were not written.
             Unavailable: nothing was written.
             Undecided: the commands may have been committed; retry.
         """
+        recheck = RECHECK.get()
+        if recheck is None:
+            return await self._propose(data, timeout_s)
+        clock, rules = asyncio.get_running_loop().time, self._machine.rules
+        ends_s = clock() + timeout_s
+        for _ in range(RECHECKS):
+            recheck()
+            # Also position 0, and in every version: a node that is behind knows neither the rules nor the version.
+            outcomes = await self._propose(data + access_field(rules.position), timeout_s)
+            if not (outcomes and isinstance(outcomes[0], OlderRules)):
+                return outcomes
+            timeout_s = ends_s - clock()  # this node has applied the refusal, and so the newer rules
+            if timeout_s <= 0:
+                break
+        raise Unavailable("the access rules kept changing; nothing was written, retry", reason=Reason.BEHIND)
+
+    async def _propose(self, data: bytes, timeout_s: float) -> Outcomes:
         try:
             return await self._runner.propose(data, timeout_s)
         except TallystickError as error:
@@ -121,6 +146,7 @@ class ReplicatedLog:
         """Wait until this node can serve a read.
 
         Raises:
+            Denied: the access rules have changed meanwhile, and refuse the call.
             Unavailable, Undecided: this node cannot provide the requested consistency.
         """
         if not self._runner.may_be_read:
@@ -131,6 +157,7 @@ class ReplicatedLog:
                     await self._barrier.wait()
             except TimeoutError:
                 raise NoLeader("no majority answered this node in time") from None
+            _recheck()
         elif read_from.consistency is Consistency.SESSION:
             await self.reach(read_from.position, read_from.timeout_s)
 
@@ -169,15 +196,15 @@ class ReplicatedLog:
             return
         try:
             async with asyncio.timeout(timeout_s):
-                if await self._catches_up(position):
-                    return
-                await self._barrier.wait()  # now this node has applied every position that a client can have seen
+                if not await self._catches_up(position):
+                    await self._barrier.wait()  # now this node has applied every position that a client can have seen
         except (TimeoutError, NoLeader):
             message = (
                 f"this node has applied position {self._machine.position}, but position {position} was "
                 "requested; use another node or retry"
             )
             raise Unavailable(message, reason=Reason.BEHIND) from None
+        _recheck()
         if self._machine.position < position:
             raise other_history((self.group, position), (self.group, self._machine.position))
 
@@ -215,6 +242,11 @@ class ReplicatedLog:
         if isinstance(error, DiskFailedError) or not error.is_certain:
             return Unavailable("this node could not read its state, and stops", reason=Reason.STOPPING)
         return Corrupt(str(error))
+
+
+def _recheck() -> None:
+    if (recheck := RECHECK.get()) is not None:
+        recheck()
 
 
 def other_history(seen: tuple[int, int], newest: tuple[int, int]) -> Compacted:

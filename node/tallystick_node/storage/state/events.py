@@ -10,6 +10,7 @@ from contextlib import closing
 from typing import Final
 
 from tallystick_node.core import limits
+from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
@@ -38,6 +39,7 @@ from tallystick_node.storage.state.rows.retention import checkpoint_pinned_of, l
 from tallystick_node.storage.state.rows.schemas import schema_registered_of
 from tallystick_node.storage.state.rows.teams import team_checkpoint_deleted_of, team_checkpoint_taken_of
 from tallystick_node.storage.state.sql_schema import (
+    ACCESS,
     BRANCH_DELETED,
     CHECKPOINT,
     CHECKPOINT_DELETED,
@@ -122,6 +124,8 @@ def event_of(sql: SqliteConnection, row: Row) -> Event:
         return retention_set_of(position, time_unix_ms, actor, body)
     if kind == SCHEMA:
         return schema_registered_of(position, seq, time_unix_ms, actor, hash_, body)
+    if kind == ACCESS:
+        return AccessEvent(position, body, time_unix_ms, actor)
     found = sql.row(f"{CHECKPOINT_SELECT} WHERE c.position = ?", (position,))
     if kind != CHECKPOINT or found is None:
         raise DatabaseDamagedError(
@@ -184,6 +188,8 @@ def event_bytes(event: Event) -> int:
             return len(event.raw)
         case CheckpointEvent():
             return len(event.metadata) + len(event.pending_calls) + len(event.observed)
+        case AccessEvent():
+            return len(event.document)
         case DeletedEvent() | ForkedEvent() | BranchDeletedEvent() | LeaseEvent() | ContextEvent():
             return 0
         case WriterIdsEvent() | TeamCheckpointEvent() | TeamCheckpointDeletedEvent() | CheckpointDeletedEvent():

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
 from tallystick.errors import Overloaded
+from tallystick_node.core.access import Checked
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import Append, Checkpoint
@@ -37,6 +38,8 @@ Rebuild: TypeAlias = Callable[[int, int, bytes], RebuiltState | None]
 def changed_logs(command: Command) -> tuple[Target, ...]:
     """Return the logs whose complete states a command needs."""
     match command:
+        case Checked():
+            return changed_logs(command.command)
         case Append() | Checkpoint() | BeginStep() | EndStep() | BeginTurn() | EndTurn():
             return (command.target,)
         case Transact():

@@ -89,6 +89,7 @@ class StateQueries:
         leases: queries of leases.
         steps: queries of steps.
         teams: queries of team checkpoints.
+        access: the access document.
         payloads: queries of payloads.
         causality: queries whether one mutation happened before another.
         merges: queries of merges of branches.
@@ -108,6 +109,7 @@ class StateQueries:
         self.leases = LeaseQueries(sql, tables.leases)
         self.steps = StepQueries(sql, tables, tables.steps)
         self.teams = tables.teams
+        self.access = tables.access
         self.payloads = PayloadQueries(sql, tables.payloads)
         self.causality = CausalityQueries(sql, tables)
         self.merges = MergeQueries(sql, tables, tables.merges)

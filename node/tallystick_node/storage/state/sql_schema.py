@@ -62,6 +62,8 @@ RETENTION: Final = 14
 """The retention policy of a namespace was set."""
 SCHEMA: Final = 13
 """A schema was registered."""
+ACCESS: Final = 20
+"""The access document was replaced. Since version 3 of the cluster."""
 
 _PAGE_CACHE_KIB: Final = 8 * 1024
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeAlias
 
+from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
 from tallystick_node.core.editable_state import EditableState
@@ -25,6 +26,7 @@ from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedK
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, key_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection, Value
+from tallystick_node.storage.state.access import SqlAccessTables
 from tallystick_node.storage.state.agent_deletions import SqlAgentDeletionTables
 from tallystick_node.storage.state.ancestry import ancestry, checkpoint_named
 from tallystick_node.storage.state.branches import SqlBranchTables
@@ -56,6 +58,7 @@ from tallystick_node.storage.state.rows.teams import team_body
 from tallystick_node.storage.state.schemas import SqlRegistryTables
 from tallystick_node.storage.state.snapshots import SnapshotPositions, marks_of_branch, write_if_due
 from tallystick_node.storage.state.sql_schema import (
+    ACCESS,
     BRANCH_DELETED,
     CHECKPOINT,
     COMPACTED,
@@ -124,6 +127,7 @@ class SqlTables:
         self.agent_deletions = SqlAgentDeletionTables(sql, self.flush)
         self.checkpoint_deletions = SqlCheckpointDeletionTables(sql, self)
         self.copies = SqlCopyTables(sql, self)
+        self.access = SqlAccessTables(sql, self.flush)
         self.replayed = 0
         self.position = 0
         self.last_log = 0
@@ -150,6 +154,7 @@ class SqlTables:
         self.heads.clear()
         self._keys_in_use.clear()
         self.schemas.reset()
+        self.access.reset()
         self.leases.forget()
         if waiting is None:
             meta, held_count = load_meta(self._sql), self.leases.count_held()
@@ -380,6 +385,8 @@ class SqlTables:
                 kind, seq, hash_, body = RETENTION, 0, NO_HASH, retention_body(event)
             case SchemaEvent():
                 kind, seq, hash_, body = SCHEMA, event.version, event.hash, registered_body(event)
+            case AccessEvent():
+                kind, seq, hash_, body = ACCESS, 0, NO_HASH, event.document
         total = event_sum(
             position, _NO_LOG, kind, seq, time_unix_ms, hash_, body, checksum_names(event.actor, *_NO_NAMES)
         )

@@ -18,6 +18,7 @@ from tallystick_node.core.limits import FIRST_WRITER
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.state.access import check_access
 from tallystick_node.storage.state.ancestry import load_log_by_number
 from tallystick_node.storage.state.branches import check_branches
 from tallystick_node.storage.state.causality import check_observations
@@ -141,6 +142,7 @@ def verify(sql: SqliteConnection) -> None:
     check_observations(sql)
     check_retention(sql)
     check_registry(sql)
+    check_access(sql)
 
 
 def _check_events(sql: SqliteConnection) -> None:

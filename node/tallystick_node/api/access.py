@@ -1,0 +1,86 @@
+"""Implements `tallystick.v1.AccessService`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tallystick.errors import Compacted, Invalid
+from tallystick.v1 import access_pb2, access_pb2_grpc
+from tallystick_node.access.authentication import unauthenticated
+from tallystick_node.access.identity import Identity
+from tallystick_node.access.rules import ANYONE, Rules
+from tallystick_node.api import calls
+from tallystick_node.api.calls import Context
+from tallystick_node.api.headers import Headers
+from tallystick_node.api.revisions import position_of, revision
+from tallystick_node.core.access import changed_meanwhile
+from tallystick_node.core.json_values import canonical_json
+from tallystick_node.services.access import AccessService
+
+
+class AccessServicer(access_pb2_grpc.AccessServiceServicer):
+    """Implements `tallystick.v1.AccessService`.
+
+    Args:
+        has_tls: without it, callers have no identity.
+        has_peers: False for the only node of a store in a folder.
+    """
+
+    def __init__(self, service: AccessService, headers: Headers, *, has_tls: bool, has_peers: bool) -> None:
+        self._service = service
+        self._headers = headers
+        self._has_tls = has_tls
+        self._has_peers = has_peers
+
+    @calls.unary
+    async def GetAccess(  # noqa: N802
+        self, _request: access_pb2.GetAccessRequest, context: Context
+    ) -> access_pb2.GetAccessResponse:
+        found = await self._service.get(calls.timeout_s(context))
+        return access_pb2.GetAccessResponse(
+            header=self._headers.make(),
+            document=found.document,
+            revision=revision(found.position),
+            actor=found.actor,
+            time_unix_ms=found.time_unix_ms,
+        )
+
+    @calls.unary
+    async def SetAccess(  # noqa: N802
+        self, request: access_pb2.SetAccessRequest, context: Context
+    ) -> access_pb2.SetAccessResponse:
+        sender = self._identity(context)
+        try:
+            expected = position_of(request.expected)
+        except Compacted:  # it was read before a restore
+            raise changed_meanwhile() from None
+        position = await self._service.set(
+            sender, request.document, expected, request.idempotency_key, calls.timeout_s(context)
+        )
+        return access_pb2.SetAccessResponse(header=self._headers.make(), revision=revision(position))
+
+    @calls.unary
+    async def WhoAmI(self, _request: access_pb2.WhoAmIRequest, context: Context) -> access_pb2.WhoAmIResponse:  # noqa: N802
+        caller, active = self._identity(context), self._service.active
+        names = {caller.name, *caller.groups, ANYONE}
+        own = tuple(replace(grant, to=()) for grant in active.rules.grants if not names.isdisjoint(grant.to))
+        return access_pb2.WhoAmIResponse(
+            header=self._headers.make(),
+            name=caller.name,
+            by=caller.by,
+            groups=caller.groups,
+            expires_unix_ms=None if caller.expires_unix_ms is None else min(caller.expires_unix_ms, 2**63),
+            mode=active.rules.mode,
+            is_admin=active.policy.permissions(caller).is_admin,
+            grants=canonical_json(Rules(grants=own).to_json()["grants"]),
+        )
+
+    def _identity(self, context: Context) -> Identity:
+        caller = calls.principal(context)
+        if caller is not None and caller.identity is not None:
+            return caller.identity
+        if not self._has_peers:
+            raise Invalid("a store in a folder has no access rules: only its owner can open the folder")
+        if not self._has_tls:
+            raise Invalid("access rules need TLS, since callers have no identity without it: see `tallystick certs`")
+        raise unauthenticated("none", "the client certificate has no name that can be an identity")
