@@ -30,6 +30,7 @@ from tallystick_node.storage.errors import StorageError, WrongDataFolderError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import IDENTITY_NAME, LOCK_NAME, bind_folder, lock_folder
 from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.storage.replaced_folder import is_of_audit
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import STATE_NAME
 from tallystick_node.storage.state.sql_schema import open_sql
@@ -151,7 +152,7 @@ def check(source: Path, folder: Path) -> file.BackupInfo:
 
 def _clear(folder: Path) -> None:
     """Remove what an interrupted restore left, and refuse a folder with other data."""
-    names = {path.name for path in folder.iterdir()} - _NOT_DATA
+    names = {path.name for path in folder.iterdir() if not is_of_audit(path.name)} - _NOT_DATA
     if UNFINISHED_NAME in names and IDENTITY_NAME not in names and names <= {*_MADE, f"{IDENTITY_NAME}.new"}:
         _remove_restored(folder)
     elif names:

@@ -30,7 +30,7 @@ from tallystick_node.storage.errors import (
 )
 from tallystick_node.storage.files import RealFiles, write_whole
 from tallystick_node.storage.quarantine import check_not_quarantined
-from tallystick_node.storage.replaced_folder import is_of_replacement
+from tallystick_node.storage.replaced_folder import is_of_audit, is_of_replacement
 
 FORMAT_VERSION: Final = 1
 IDENTITY_NAME: Final = "identity.json"
@@ -146,7 +146,8 @@ def _lock(folder: Path) -> int:
 
 
 def _check_empty(files: RealFiles, folder: Path) -> None:
-    data = [name for name in files.list_names(folder) if name not in _NOT_DATA and not is_of_replacement(name)]
+    names = (name for name in files.list_names(folder) if name not in _NOT_DATA)
+    data = [name for name in names if not is_of_replacement(name) and not is_of_audit(name)]
     if data:
         raise WrongDataFolderError(
             f"{folder} contains {data[0]} but no {IDENTITY_NAME}, so it is unknown to which node the "

@@ -30,6 +30,11 @@ def is_of_replacement(name: str) -> bool:
     return name.startswith((REPLACED_NAME, KEPT_PREFIX))
 
 
+def is_of_audit(name: str) -> bool:
+    """Return whether a name in a data folder belongs to the audit log, which outlasts the node's data."""
+    return name == "audit" or name.startswith(("audit-", ".audit."))
+
+
 def mark_replaced(files: FileSystem, folder: Path, data_id: str) -> None:
     """Make the next start begin with an empty folder, if the folder still has this id.
 
@@ -58,7 +63,7 @@ def move_replaced_data(files: FileSystem, folder: Path, data_id: str) -> Path:
     kept = folder / f"{KEPT_PREFIX}{data_id}"
     files.make_folder(kept)
     for name in files.list_names(folder):
-        if name not in _STAYING and not is_of_replacement(name):
+        if name not in _STAYING and not is_of_replacement(name) and not is_of_audit(name):
             files.replace(folder / name, kept / name)
     with contextlib.suppress(FileNotFoundError):  # the simulated disk has the journal in a separate folder
         for name in files.list_names(folder / _JOURNAL_NAME):
