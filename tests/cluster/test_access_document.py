@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick import Conflict, Denied, Reason
+from tallystick import Conflict, Denied, Reason, ops
 from tests.cluster.harness_access import ADMIN, access_cluster, cluster, grant  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -20,7 +20,7 @@ async def test_a_change_needs_the_current_revision(cluster):  # noqa: F811
         assert refused.value.reason is Reason.ACCESS_CONFLICT
         now = await admin.access.get()
         assert (now.document["blocked"], now.revision, now.actor) == (["bob"], after, ADMIN)
-        await admin.agent("a").set("/n", 1)
+        await admin.agent("a").append(ops.set("/n", 1))
         with pytest.raises(Denied):
             await ann.access.get()
         me = await ann.access.whoami()

@@ -47,7 +47,7 @@ def test_the_largest_command_replicates(size_bytes: int) -> None:
 def test_a_larger_command_is_refused_before_it_is_proposed() -> None:
     member = Member()
     member.lead()
-    with pytest.raises(ValueError, match="2097153 bytes"):
+    with pytest.raises(ValueError, match=f"{MAX_COMMAND_BYTES + 1} bytes"):
         member.replica.propose(b"p" * 16, b"x" * (MAX_COMMAND_BYTES + 1))
     assert member.journal.last_index == 2
     assert member.settle() == []
