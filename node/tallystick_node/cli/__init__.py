@@ -45,6 +45,7 @@ _COMMANDS: Final = {
     "mcp": "Serve one namespace to an MCP host, on standard input and output.",
     "verify": "Verify logs, data folders and exports.",
     "member": "Manage cluster members and leadership.",
+    "access": "Manage access rules and tokens.",
     "backup": "Back up a running cluster.",
     "restore": "Create the data folder of a node from a backup.",
     "compact-files": "Give the disk space of removed data back, one node at a time.",
