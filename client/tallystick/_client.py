@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self
 
 from tallystick._agent_list import list_agents, list_leases, list_namespaces
-from tallystick._connect_options import addresses_of, traced_calls, trackers
+from tallystick._connect_options import addresses_of, endpoints_of, token_of, traced_calls, trackers
 from tallystick._event_methods import EventMethods
 from tallystick._folder.files import folder_from
 from tallystick._members import Members
@@ -20,11 +20,10 @@ from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint
-from tallystick._rpc.endpoints import Endpoints
+from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
-from tallystick._rpc.tls import TLS, Certificates
+from tallystick._rpc.tls import TLS
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.parts import Parts
@@ -56,6 +55,7 @@ def connect(
     *,
     namespace: str | None = None,
     tls: TLS | None = None,
+    token: str | Path | Callable[[], str] | None = None,
     consistency: Consistency = Consistency.LINEARIZABLE,
     timeout_s: float = DEFAULT_TIMEOUT_S,
     actor: str = "",
@@ -77,6 +77,8 @@ def connect(
         namespace: the namespace of the agents and contexts. None: "default"; without `endpoints`, that of the variable
             `TALLYSTICK_NAMESPACE`, if it is set.
         tls: the certificates; None: plaintext connections.
+        token: a token or JWT as text, the `Path` of a file with one, or a function that returns one. Needs `tls`, and
+            implies `pinned`. A file is read again when it changes; a function, on a thread, when its token is refused.
         consistency: the default consistency of reads.
         timeout_s: the default time limit of a call, retries included.
         actor: the name of the writer, stored with each mutation.
@@ -98,6 +100,7 @@ def connect(
         addresses_of(endpoints) if folder is None else [str(folder)],
         namespace=DEFAULT_NAMESPACE if namespace is None else namespace,
         tls=tls,
+        token=token,
         consistency=consistency,
         timeout_s=timeout_s,
         actor=actor,
@@ -129,22 +132,17 @@ class Client(ContextMethods, EventMethods):
         observe: bool | Literal["task"] = True,
         folder: Path | None = None,
         tracing: bool = False,
+        token: str | Path | Callable[[], str] | None = None,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
-        certificates = Certificates(tls) if tls is not None else None
+        bearer = token_of(token, tls, folder)
         machine = outside or SystemEnvironment()
-
-        def make_endpoint(address: str) -> Endpoint:
-            if folder is not None and address == str(folder):
-                from tallystick._folder.endpoint import FolderEndpoint
-
-                return FolderEndpoint(folder, machine)
-            return Endpoint(address, certificates, machine)
-
-        pool = Endpoints(addresses, make_endpoint, machine.rng, pinned=pinned or folder is not None)
+        pool = endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned)
         versions = SchemaVersionCache(KnownSchemas(schemas))
         calls = traced_calls() if tracing else Calls
-        self._calls = calls(pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=trackers(observe))
+        self._calls = calls(
+            pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=trackers(observe), token=bearer
+        )
         self._calls.renewals = Renewals(self._calls)
         if folder is not None:
             from tallystick._folder.holders import HolderLocks

@@ -7,7 +7,11 @@ from pathlib import Path
 from typing import Literal
 
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import parse_address
+from tallystick._rpc.endpoint import Endpoint, parse_address
+from tallystick._rpc.endpoints import Endpoints
+from tallystick._rpc.environment import Environment
+from tallystick._rpc.tls import TLS, Certificates
+from tallystick._rpc.token import Token, TokenLike
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.errors import Invalid
 
@@ -26,6 +30,39 @@ def trackers(observe: bool | Literal["task"]) -> ReadTracker | TaskReadTrackers:
     if isinstance(observe, str) and observe != "task":
         raise Invalid(f'observe is True, False or "task", not {observe!r}', metadata={"field": "observe"})
     return TaskReadTrackers() if observe == "task" else ReadTracker(is_on=observe)
+
+
+def token_of(source: TokenLike | None, tls: TLS | None, folder: Path | None) -> Token | None:
+    """Return the client's token. Raises `Invalid` if the source has none, or if it would be sent unencrypted."""
+    if source is None:
+        return None
+    if folder is not None:
+        raise Invalid("a store in a folder has no access rules: leave out the token", metadata={"field": "token"})
+    if tls is None:
+        raise Invalid('a token is sent only over TLS: add tls=TLS(ca="ca.pem")', metadata={"field": "token"})
+    return Token(source)
+
+
+def endpoints_of(
+    addresses: Sequence[str],
+    tls: TLS | None,
+    token: Token | None,
+    folder: Path | None,
+    machine: Environment,
+    *,
+    pinned: bool,
+) -> Endpoints:
+    """Return a client's endpoints. With a token it stays on them, since nodes name their ports for certificates."""
+    certificates = Certificates(tls) if tls is not None else None
+
+    def make(address: str) -> Endpoint:
+        if folder is not None and address == str(folder):
+            from tallystick._folder.endpoint import FolderEndpoint
+
+            return FolderEndpoint(folder, machine)
+        return Endpoint(address, certificates, machine, token)
+
+    return Endpoints(addresses, make, machine.rng, pinned=pinned or folder is not None or token is not None)
 
 
 def addresses_of(endpoints: str | Path | Sequence[str]) -> list[str]:

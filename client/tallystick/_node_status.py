@@ -8,7 +8,7 @@ from tallystick._model.log import Consistency
 from tallystick._model.status import EndpointStatus, NodeStatus, node_status
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import parse_address
-from tallystick.errors import Invalid, TallystickError
+from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.v1 import cluster_pb2
 
 
@@ -29,19 +29,19 @@ async def read_status(calls: Calls, endpoint: str, timeout_s: float) -> NodeStat
     known = calls.endpoints.get(endpoint if endpoint in calls.endpoints else parse_address(endpoint))
     if known is None:
         raise Invalid("too many endpoints", metadata={"field": "endpoint"})
-    try:
-        await known.start()
-        return node_status(
-            await calls.once(
-                known,
-                lambda node: node.cluster.Status,
-                cluster_pb2.StatusRequest(),
-                timeout_s=timeout_s,
-                writes=False,
+    request, is_first = cluster_pb2.StatusRequest(), True
+    while True:
+        try:
+            await known.start()
+            return node_status(
+                await calls.once(known, lambda node: node.cluster.Status, request, timeout_s=timeout_s, writes=False)
             )
-        )
-    except AttemptError as attempt:
-        raise attempt.failure.error from attempt
+        except AttemptError as attempt:
+            if attempt.failure.error.reason is Reason.UNAUTHENTICATED:
+                calls.failed(known, attempt.failure)
+            if not (is_first and attempt.failure.has_other_token):
+                raise attempt.failure.error from attempt
+        is_first = False
 
 
 async def read_statuses(calls: Calls, timeout_s: float) -> tuple[EndpointStatus, ...]:
@@ -54,6 +54,8 @@ async def read_statuses(calls: Calls, timeout_s: float) -> tuple[EndpointStatus,
             return EndpointStatus(address, error=error)
 
     answers = list(await asyncio.gather(*(ask(endpoint.address) for endpoint in calls.endpoints.all())))
+    if calls.token is not None:  # members name their ports for certificates
+        return tuple(answers)
     nodes = {answer.status.node_id for answer in answers if answer.status is not None}
     asked = {answer.endpoint for answer in answers}
     others = {

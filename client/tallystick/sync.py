@@ -118,6 +118,7 @@ def connect(
     *,
     namespace: str | None = None,
     tls: TLS | None = None,
+    token: str | Path | Callable[[], str] | None = None,
     consistency: Consistency = Consistency.LINEARIZABLE,
     timeout_s: float = DEFAULT_TIMEOUT_S,
     actor: str = "",
@@ -139,6 +140,8 @@ def connect(
         namespace: the namespace of the agents and contexts. None: "default"; without `endpoints`, that of the variable
             `TALLYSTICK_NAMESPACE`, if it is set.
         tls: the certificates; None: plaintext connections.
+        token: a token or JWT as text, the `Path` of a file with one, or a function that returns one. Needs `tls`, and
+            implies `pinned`. A file is read again when it changes; a function, on a thread, when its token is refused.
         consistency: the default consistency of reads.
         timeout_s: the default time limit of a call, retries included.
         actor: the name of the writer, stored with each mutation.
@@ -156,6 +159,7 @@ def connect(
         endpoints,
         namespace=namespace,
         tls=tls,
+        token=token,
         consistency=consistency,
         timeout_s=timeout_s,
         actor=actor,

@@ -160,13 +160,15 @@ class NodeParts:
 
     def _build_guard(self) -> None:
         self.audit = open_audit(self._config)
-        self.authenticator = Authenticator(self.access)
+        self.authenticator = Authenticator(self.access, self.time.unix_ms)
         self.guard = Guard(
             self.access,
             self.authenticator,
             self.audit,
-            unix_ms=self._host.unix_ms,
-            catch_up=lambda timeout_s: self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s)),
+            unix_ms=self.time.unix_ms,
+            catch_up=lambda timeout_s: self.authenticator.catch_up(
+                self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+            ),
         )
 
     def _publish(self, events: Sequence[Event], position: int) -> None:

@@ -37,7 +37,7 @@ async def serve(config: NodeConfig, on_open: Callable[[Node], None] = lambda _: 
         PortInUse: another process listens on one of the addresses.
     """
     frames = (config.client_frames_address, config.peer_frames_address)
-    others = (config.http_address, config.health_address)
+    others = (config.http_address, config.health_address, config.token_address)
     for address in (config.client_address, config.peer_address, *others, *frames):
         if address is not None and not address.endswith(":0") and not address.startswith("unix:"):  # port 0: any
             await wait_for_port(address)

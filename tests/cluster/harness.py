@@ -39,6 +39,7 @@ class Cluster(LocalProcesses):
         record: proxies between nodes keep what passes through them.
         certs: a folder made by `tallystick certs`: TLS everywhere.
         environment: of the nodes, beside ours.
+        token_ports: each node has a `token_endpoint`; needs `certs`.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Cluster(LocalProcesses):
         certs: Path | None = None,
         data_folders: Mapping[str, Path] | None = None,
         environment: Mapping[str, str] | None = None,
+        token_ports: bool = False,
     ) -> None:
         self._certs = certs
         self._begun = 0
@@ -71,6 +73,7 @@ class Cluster(LocalProcesses):
             tls=client_tls(certs, "client") if certs is not None else None,
             data_folders=data_folders,
             environment=environment,
+            token_ports=token_ports,
         )
 
     @property
@@ -114,6 +117,15 @@ class Cluster(LocalProcesses):
             timeout_s=timeout_s,
             actor=actor,
             schemas=schemas,
+        )
+
+    def connect_with(self, token, *, nodes: Collection[str] | None = None, **options) -> Client:
+        """A client of the test's namespace with a token and no certificate; `options` as for `tallystick.connect`."""
+        return tallystick.connect(
+            [self.token_endpoint(node_id) for node_id in nodes or self.node_ids],
+            tls=tallystick.TLS(ca=self._certs / "ca.pem"),
+            token=token,
+            **{"namespace": self.namespace, "timeout_s": TIMEOUT_S, **options},
         )
 
     def kill(self, *node_ids: str) -> None:

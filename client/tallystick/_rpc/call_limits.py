@@ -36,3 +36,9 @@ WHERE_CONDITIONS: Final = 100
 """Conditions in a filter of checkpoints."""
 WHERE_BYTES: Final = 128 * 1024
 """The values of these conditions together, as JSON text."""
+
+TOKEN_CHARS: Final = 7000
+"""Length of a token. gRPC and the HTTP port accept headers of 8 KiB."""
+
+TOKEN_FILE_S: Final = 1.0
+"""Time after which a client that makes calls reads its token file again."""

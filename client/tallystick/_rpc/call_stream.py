@@ -24,6 +24,7 @@ import grpc
 from tallystick._rpc import call_limits as limits
 from tallystick._rpc.call_exchange import CallExchange
 from tallystick._rpc.call_frames import CallFrames
+from tallystick._rpc.token import Token
 from tallystick.v1 import calls_pb2
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ class MultiplexedChannel:
     Args:
         metadata: metadata of the stream, and so of all its calls.
         frames: settings for TCP connections; None: use only gRPC.
+        token: the one that `channel` sends. A stream keeps its first token, so a new token needs a new stream.
     """
 
     def __init__(
@@ -65,7 +67,10 @@ class MultiplexedChannel:
         clock: Callable[[], float],
         metadata: Metadata = (),
         frames: FrameOptions | None = None,
+        token: Token | None = None,
     ) -> None:
+        self._token = token
+        self._sent_token: Metadata = ()
         self._channel = channel
         self._clock = clock
         self._metadata = metadata
@@ -94,6 +99,10 @@ class MultiplexedChannel:
             return None
         if self._unsupported_until_s and self._clock() < self._unsupported_until_s:
             return None
+        if self._token is not None and self._token.metadata is not self._sent_token:
+            self._sent_token = self._token.metadata
+            if self._stream is not None:
+                self._stream.end()
         if self._stream is None or self._stream.is_closing:
             frames = self._frames if self._clock() >= self._no_frames_until_s else None
             self._stream = _CallStream(self._channel, self._metadata, frames, self._avoid_frames)
@@ -198,11 +207,11 @@ class _CallStream:
         exchanges = [self._exchange, *([self._frames.exchange] if self._frames is not None else [])]
         newest_id = sum(exchange.last_id for exchange in exchanges)
         if newest_id == last_id and not any(exchange.waiting for exchange in exchanges):
-            self._end()
+            self.end()
         else:
             self._idle_timer = self._loop.call_later(limits.IDLE_S, self._check_idle, newest_id)
 
-    def _end(self) -> None:
+    def end(self) -> None:
         """Accept no more calls. The stream ends when the running ones are answered."""
         self.is_closing = True
         self._has_outgoing.set()
@@ -225,7 +234,7 @@ class _CallStream:
         try:
             while isinstance(message := await self._stream.read(), calls_pb2.CallsResponse):
                 if message.closing:
-                    self._end()
+                    self.end()
                 if message.HasField("frames") and self._frame_options is not None and self._opening is None:
                     self._opening = self._loop.create_task(self._open_frames(self._frame_options, message.frames))
                 self._exchange.receive(message)
@@ -264,4 +273,4 @@ class _CallStream:
         if self._frames is frames and not self.is_closing:
             if self._loop.time() < opened_s + limits.FRAMES_STABLE_S:
                 self._avoid_frames()
-            self._end()
+            self.end()

@@ -26,6 +26,7 @@ from tallystick._rpc.event_loop import ClientLoop
 from tallystick._rpc.keyed_locks import KeyedLocks
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
+from tallystick._rpc.token import HASH_KEY, Token
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Unavailable
 from tallystick.v1 import common_pb2
 
@@ -85,8 +86,10 @@ class Calls:
         outside: Environment,
         versions: SchemaVersionCache,
         observing: ReadTracker | TaskReadTrackers,
+        token: Token | None = None,
     ) -> None:
         self.endpoints = endpoints
+        self.token = token
         self.session = Session()
         self.contexts_session = Session()
         self._observing = observing
@@ -192,9 +195,11 @@ class Calls:
         """Wait until a call can be sent to the endpoint.
 
         Raises:
-            AttemptError: the endpoint cannot be reached, or the client is closed.
+            AttemptError: the endpoint cannot be reached, there is no token, or the client is closed.
         """
         self.use_loop()
+        if self.token is not None and self.token.is_due() and (error := await self.token.refresh(timeout_s)):
+            raise AttemptError(Failure(error))
         if endpoint.is_connected() and not self.closed:
             return
         connected = not self.closed and await endpoint.connect(min(CONNECT_S, timeout_s))
@@ -225,8 +230,11 @@ class Calls:
             raise _closed()
 
     def failed(self, endpoint: Endpoint, failure: Failure) -> None:
-        """Update the endpoint's health and the leader after a failure."""
+        """Update the endpoint's health and the leader after a failure. Call it before `failure.is_final` is used."""
         error = failure.error
+        if self.token is not None and error.reason is Reason.UNAUTHENTICATED:
+            failure.has_other_token = self.token.refused(error.metadata.get(HASH_KEY))
+            return
         if failure.is_final:
             endpoint.succeeded()
             self.session.refused(error)
@@ -296,7 +304,7 @@ class Calls:
         Raises:
             AttemptError: the attempt failed.
         """
-        if self.closed or not endpoint.is_connected():
+        if self.closed or not endpoint.is_connected() or (self.token is not None and self.token.is_due()):
             ends_s = self.outside.clock() + timeout_s
             await self.ready(endpoint, timeout_s)
             timeout_s = max(0.001, ends_s - self.outside.clock())

@@ -17,6 +17,7 @@ from tallystick._model.json import to_time
 from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
 from tallystick._rpc.environment import Environment, SystemEnvironment, Transport
 from tallystick._rpc.tls import Certificates
+from tallystick._rpc.token import Token, TokenChannel
 from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import (
     access_pb2_grpc,
@@ -127,8 +128,15 @@ class Endpoint:
     backups: BackupServiceAsyncStub
     maintenance: MaintenanceServiceAsyncStub
 
-    def __init__(self, address: str, certificates: Certificates | None, outside: Environment | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        certificates: Certificates | None,
+        outside: Environment | None = None,
+        token: Token | None = None,
+    ) -> None:
         self.address = address
+        self._token = token
         self.backoff_until_s = 0.0
         self._failures = 0
         self._certificates = certificates
@@ -169,10 +177,14 @@ class Endpoint:
         why, metadata = "connection refused, no answer, or TLS settings that do not match", {"endpoint": self.address}
         if self._certificates is not None and (problem := self._certificates.problem(to_time(self._outside.unix_ms()))):
             why, metadata["tls"] = problem, "certificate"
+        elif self._token is not None:
+            why += "; without a certificate, use the nodes' token_address"
         return Unavailable(f"cannot connect to {self.address}: {why}", metadata=metadata)
 
     def succeeded(self) -> None:
         """Reset the failures after an answer."""
+        if self._token is not None:
+            self._token.accepted()
         self._failures = 0
         self.backoff_until_s = 0.0
 
@@ -200,9 +212,11 @@ class Endpoint:
         if self._channel is None:
             self._channel = self._outside.open_channel(self.target, self.credentials, _OPTIONS)
             channel = self._channel
+            if self._token is not None:
+                channel = cast("grpc.aio.Channel", TokenChannel(channel, self._token))
             if self._outside.transport is not Transport.GRPC:
                 frames = self._frame_options()
-                self._multiplexed = MultiplexedChannel(channel, self._outside.clock, READS, frames)
+                self._multiplexed = MultiplexedChannel(channel, self._outside.clock, READS, frames, self._token)
                 channel = cast("grpc.aio.Channel", self._multiplexed)  # has all methods that stubs use
             self.state = state_pb2_grpc.StateServiceStub(channel)
             self.reads = reads_pb2_grpc.ReadServiceStub(channel)

@@ -45,7 +45,7 @@ LEAST_ATTEMPT_S: Final = 0.1
 _DOUBLINGS: Final = 6  # 20 ms * 2**6 > 1 s
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Failure:
     """One failed attempt.
 
@@ -54,17 +54,19 @@ class Failure:
         maybe_applied: the request was sent and may have been applied.
         retry_after_s: the pause that the node requests, or 0.
         stops: no retry can succeed, whatever the error: the node of a folder cannot start.
+        has_other_token: the token was refused, and the next attempt may have another one. Set by `Calls.failed`.
     """
 
     error: TallystickError
     maybe_applied: bool = False
     retry_after_s: float = 0.0
     stops: bool = False
+    has_other_token: bool = False
 
     @property
     def is_final(self) -> bool:
         """Whether a retry at any node would fail too. Damage is not final, since another node may answer."""
-        return self.stops or not isinstance(self.error, Unavailable | Undecided | Corrupt)
+        return self.stops or not (self.has_other_token or isinstance(self.error, Unavailable | Undecided | Corrupt))
 
 
 def wait_s(attempt: int, rng: Random) -> float:
@@ -104,6 +106,8 @@ class Retry:
             self._damage = failure.error
         if failure.stops:
             raise self.final(failure.error)
+        if isinstance(failure.error, Denied) and failure.is_final and self._maybe_applied:
+            raise self.final(failure.error)  # the node refused before it looked for the key
         if isinstance(failure.error, Refused) and failure.is_final:
             raise failure.error from None  # the gRPC exception would only make the traceback longer
         if failure.is_final:

@@ -51,13 +51,20 @@ class BlockedRenewal:
                 if ended.is_set() or self._renew(endpoint.target, endpoint.credentials):
                     break
 
-    def _renew(self, address: str, credentials: grpc.ChannelCredentials | None) -> bool:
+    def _renew(self, address: str, credentials: grpc.ChannelCredentials | None, *, may_repeat: bool = True) -> bool:
         """Renew the lease at one node, over a connection of its own. Return whether the node answered."""
+        token = self.calls.token
+        if token is not None and token.is_due():
+            token.read()
         with grpc.secure_channel(address, credentials) if credentials else grpc.insecure_channel(address) as channel:
             sent_s = self.calls.outside.clock()
             try:
-                lease_pb2_grpc.LeaseServiceStub(channel).RenewLease(self.request, timeout=self.pause_s)
+                lease_pb2_grpc.LeaseServiceStub(channel).RenewLease(
+                    self.request, timeout=self.pause_s, metadata=() if token is None else token.metadata
+                )
             except grpc.RpcError as error:
+                if token is not None and error.code() is grpc.StatusCode.UNAUTHENTICATED and may_repeat:
+                    return token.refused(None) and self._renew(address, credentials, may_repeat=False)
                 return error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
             self.confirm(sent_s)
             return True

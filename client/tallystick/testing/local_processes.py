@@ -45,6 +45,7 @@ class LocalProcesses:
         record: record the data between nodes in the proxies.
         tls: TLS settings of clients.
         environment: further environment variables of the nodes.
+        token_ports: give each node a `token_address`, without a proxy. The nodes need TLS.
     """
 
     def __init__(
@@ -60,7 +61,9 @@ class LocalProcesses:
         tls: TLS | None = None,
         data_folders: Mapping[str, Path] | None = None,
         environment: Mapping[str, str] | None = None,
+        token_ports: bool = False,
     ) -> None:
+        self._token_addresses: dict[str, str] | None = {} if token_ports else None
         self.folder = folder
         self._tls = tls
         self._flags = tuple(flags)
@@ -93,6 +96,9 @@ class LocalProcesses:
     ) -> None:
         """Prepare a node and its command line. `addresses`: where it listens for clients and for nodes."""
         members = tuple(f"{name}={self.links.peer_endpoint(name)},{self.links.endpoint(name)}" for name in among)
+        if self._token_addresses is not None:
+            self._token_addresses[node_id] = next(self._ports)
+            flags = (*flags, f"--token-address={self._token_addresses[node_id]}")
         plan = NodePlan(
             node_id=node_id,
             cluster_id=self._cluster_id,
@@ -164,6 +170,12 @@ class LocalProcesses:
     def endpoint(self, node_id: str) -> str:
         """Return the address of a node for clients."""
         return self.links.endpoint(node_id)
+
+    def token_endpoint(self, node_id: str) -> str:
+        """Return the address of a node for clients with a token. Raises `LocalClusterError` without `token_ports`."""
+        if self._token_addresses is None:
+            raise LocalClusterError("the nodes have no ports for tokens: create the cluster with token_ports=True")
+        return self._token_addresses[node_id]
 
     def peer_endpoint(self, node_id: str) -> str:
         """Return the address of a node for other nodes. `client.members.add` needs it together with `endpoint`."""

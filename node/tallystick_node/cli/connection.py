@@ -46,6 +46,7 @@ class Connection:
     tls: tallystick.TLS | None
     as_json: bool
     schemas: tuple[SchemaKnowledge, ...] = ()
+    token_file: Path | None = None
 
     def knowing(self, schemas: Iterable[SchemaKnowledge]) -> Connection:
         """Return a copy with this knowledge of schemas, such as upcasters."""
@@ -83,12 +84,15 @@ class Connection:
                 ExitCode.REFUSED,
                 "Check the path. The first program creates the store.",
             )
+        if self.token_file is not None and folder is None and self.tls is None:
+            raise CliError("a token is sent only over TLS: add --tls-ca", ExitCode.USAGE)
         return tallystick.connect(
             endpoints,
             namespace=self.namespace,
             consistency=consistency,
             timeout_s=self.timeout_s,
             tls=self.tls,
+            token=self.token_file if folder is None else None,  # the variable may be set for a cluster
             actor=actor,
             pinned=pinned,
             schemas=self.schemas,
@@ -113,6 +117,7 @@ def completer(
             timeout_s=_COMPLETE_S,
             tls=_tls(given.get("tls_ca"), given.get("tls_cert"), given.get("tls_key")),
             as_json=False,
+            token_file=given.get("token_file"),
         )
         found: list[str] = []
         async with connection.open() as client:
@@ -157,6 +162,8 @@ _OPTIONS: Final = (
                  help="PEM file of the CA that signed the nodes' certificates."),
     click.option("--tls-cert", type=_FILE, envvar="TALLYSTICK_TLS_CERT", help="PEM file of the client's certificate."),
     click.option("--tls-key", type=_FILE, envvar="TALLYSTICK_TLS_KEY", help="PEM file of the client's private key."),
+    click.option("--token-file", type=click.Path(readable=False, path_type=Path), envvar="TALLYSTICK_TOKEN_FILE",
+                 metavar="FILE", help="File with a token or JWT, in place of a certificate. Needs --tls-ca."),
     click.option("--json", "as_json", is_flag=True, help="JSON output, for programs."),
 )  # fmt: skip
 
@@ -174,6 +181,7 @@ def connection_options(command: Callable[..., R]) -> Callable[..., R]:
         tls_ca: Path | None,
         tls_cert: Path | None,
         tls_key: Path | None,
+        token_file: Path | None,
         as_json: bool,
         **kwargs: object,
     ) -> R:
@@ -185,6 +193,7 @@ def connection_options(command: Callable[..., R]) -> Callable[..., R]:
             timeout_s=timeout_s,
             tls=_tls(tls_ca, tls_cert, tls_key),
             as_json=as_json,
+            token_file=token_file,
         )
         return command(connection, *args, **kwargs)
 

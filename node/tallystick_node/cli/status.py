@@ -93,13 +93,15 @@ async def _ask(client: tallystick.Client, connection: Connection) -> list[Endpoi
     members = {member.client_endpoint for one in found if one.status for member in one.status.members}
     if members and not connection.endpoints_given:
         found = tuple(one for one in found if one.status or one.endpoint in members)
-    found = tuple(await asyncio.gather(*(_with_tls_mismatch(one, connection.tls) for one in found)))
+    found = tuple(await asyncio.gather(*(_with_tls_mismatch(one, connection) for one in found)))
     return sorted(found, key=lambda one: (_name(one, found), one.endpoint))
 
 
-async def _with_tls_mismatch(one: EndpointStatus, tls: tallystick.TLS | None) -> EndpointStatus:
+async def _with_tls_mismatch(one: EndpointStatus, connection: Connection) -> EndpointStatus:
     """Add an error with the reason if the node does not answer because of TLS."""
-    why = await tls_mismatch(one.endpoint, tls) if one.status is None and not _mismatches([one]) else None
+    if one.status is not None or _mismatches([one]) or isinstance(one.error, tallystick.Denied):
+        return one
+    why = await tls_mismatch(one.endpoint, connection.tls, has_token=connection.token_file is not None)
     return one if why is None else EndpointStatus(one.endpoint, error=Unavailable(why, metadata={"tls": "mismatch"}))
 
 

@@ -19,7 +19,7 @@ _REFUSAL_S: Final = 0.5
 """How long a node may take to refuse a certificate, in seconds."""
 
 
-async def tls_mismatch(endpoint: str, tls: tallystick.TLS | None) -> str | None:
+async def tls_mismatch(endpoint: str, tls: tallystick.TLS | None, *, has_token: bool = False) -> str | None:
     """Return why a client with these certificates can't connect, or None if TLS is not the reason."""
     try:
         host, port = split_address(endpoint)
@@ -36,6 +36,10 @@ async def tls_mismatch(endpoint: str, tls: tallystick.TLS | None) -> str | None:
         return None
     if tls is None:
         return f"{endpoint} uses TLS: give --tls-ca, --tls-cert and --tls-key"
+    if tls.cert is None and has_token:
+        return (
+            f"{endpoint} requires a client certificate: with a token, use the node's token_address" if refused else None
+        )
     if tls.cert is None:
         return f"{endpoint} requires a client certificate: give --tls-cert and --tls-key"
     return f"{endpoint} rejects the certificate of --tls-cert: {refused}" if refused else None

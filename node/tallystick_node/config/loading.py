@@ -89,6 +89,7 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
         log_format=values.required(settings.LOG_FORMAT),
     )
     _check(config)
+    _check_tokens(config)
     return config
 
 
@@ -249,6 +250,37 @@ def _check(config: NodeConfig) -> None:
                 f"{address} can be reached from other machines and TLS is off; set tls_ca, tls_cert and "
                 "tls_key, or set insecure if only trusted machines share the network",
             )
+
+
+def _check_tokens(config: NodeConfig) -> None:
+    """Check the settings for static tokens and JWTs."""
+    address = config.token_address
+    if address is not None and config.tls is None:
+        raise ConfigError("token_address", "needs TLS, since tokens are secret; set tls_ca, tls_cert and tls_key")
+    for name in ("client", "peer", "http", "health", "client_frames", "peer_frames"):
+        other = getattr(config, f"{name}_address")
+        if address is not None and other is not None and _overlap(address, other):
+            raise ConfigError("token_address", f"has the port of {name}_address; use a different port")
+    jwt = {"jwt_issuer": config.jwt_issuer, "jwt_audience": config.jwt_audience, "jwt_keys": config.jwt_keys}
+    present = [name for name, value in jwt.items() if value]
+    if not present:
+        return
+    if missing := [name for name in jwt if name not in present]:
+        problem = f"is missing, but {present[0]} is set; JWTs need jwt_issuer, jwt_audience and jwt_keys"
+        raise ConfigError(missing[0], problem)
+    if config.tls is None:
+        raise ConfigError("jwt_issuer", "needs TLS, since tokens are secret; set tls_ca, tls_cert and tls_key")
+    if find_spec("jwt") is None:
+        raise ConfigError("jwt_issuer", "needs PyJWT: run `pip install '.[jwt]'` in a clone of Tallystick")
+    keys = config.jwt_keys or ""
+    if "://" in keys and not keys.lower().startswith("https://"):
+        raise ConfigError("jwt_keys", "must be a file or an https URL: anyone who can change the keys can make tokens")
+
+
+def _overlap(one: str, other: str) -> bool:
+    """Return whether a process cannot listen on both addresses."""
+    (host, port), (other_host, other_port) = split_address(one), split_address(other, lowest_port=0)
+    return port == other_port and (host == other_host or bool({host, other_host} & {"0.0.0.0", "::"}))  # noqa: S104
 
 
 def _is_loopback(host: str) -> bool:

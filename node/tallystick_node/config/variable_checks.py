@@ -19,7 +19,7 @@ _ALIKE: Final = 0.8
 """Minimum similarity (`difflib` ratio) of a misspelled name."""
 
 _OF_CLIENTS: Final = frozenset(
-    ("ACTOR", "COMMAND", "COMPLETE", "CONFIG", "ENDPOINTS", "NAMESPACE", "TIMEOUT", "TRANSPORT")
+    ("ACTOR", "COMMAND", "COMPLETE", "CONFIG", "ENDPOINTS", "NAMESPACE", "TIMEOUT", "TOKEN_FILE", "TRANSPORT")
 )
 """Variables of the command line and of examples."""
 

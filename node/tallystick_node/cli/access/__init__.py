@@ -6,6 +6,7 @@
 | `document.py` | `show`, `apply` |
 | `grants.py` | `grant`, `revoke`, `unblock` |
 | `questions.py` | `check`, `whoami` |
+| `token.py` | `token` |
 
 `change.py` reads and changes the rules for all of them, and `report.py` prints a change.
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import click
 
-from tallystick_node.cli.access import document, grants, mode, questions
+from tallystick_node.cli.access import document, grants, mode, questions, token
 from tallystick_node.cli.errors import Group
 
 
@@ -27,5 +28,5 @@ def access() -> None:
     """
 
 
-for _command in (*mode.COMMANDS, *document.COMMANDS, *grants.COMMANDS, *questions.COMMANDS):
+for _command in (*mode.COMMANDS, *document.COMMANDS, *grants.COMMANDS, *questions.COMMANDS, token.token):
     access.add_command(_command)
