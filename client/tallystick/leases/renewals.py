@@ -33,7 +33,7 @@ _LEAST_PERIODS: Final = 0.1
 
 
 class _Renewal(NamedTuple):
-    """A renewal that waits to be sent. `is_renewed` is False if the node renews only single leases."""
+    """A renewal that waits to be sent. `is_renewed` is False if it must be sent singly."""
 
     request: lease_pb2.RenewLeaseRequest
     ends_s: float
@@ -107,8 +107,10 @@ class Renewals:
         try:
             answer = await self._calls.write(lambda node: node.leases.RenewLeases, request, key="", timeout_s=timeout_s)
         except TallystickError as error:
-            if error.metadata.get("grpc_status") == "UNIMPLEMENTED":
+            is_unsupported = error.metadata.get("grpc_status") == "UNIMPLEMENTED"
+            if is_unsupported:
                 self._unsupported_until_s = self._calls.outside.clock() + call_limits.UNSUPPORTED_S
+            if is_unsupported or error.reason is Reason.DENIED:  # the right to one agent must not end the other leases
                 for renewal in renewals:
                     renewal.resolve(is_renewed=False)
             for renewal in renewals:

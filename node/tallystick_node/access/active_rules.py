@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from typing import Final
 
 from tallystick.errors import Invalid
@@ -19,6 +19,13 @@ RECHECK: Final[ContextVar[Callable[[], None] | None]] = ContextVar("recheck", de
 It costs next to nothing while they have not changed. `ReplicatedLog` calls it before each proposal and after the wait
 of a read. It is None in the node's own tasks, which are not subject to the rules.
 """
+
+
+def without_recheck() -> Context:
+    """Return the context for a task that a call starts but that works for the node, or for several callers."""
+    context = copy_context()
+    context.run(RECHECK.set, None)
+    return context
 
 
 class ActiveRules:

@@ -198,6 +198,8 @@ class Admission:
         "_later",
         "_name",
         "_position",
+        "_refusal",
+        "_refused",
         "_request",
         "_requirement",
         "_started_s",
@@ -215,6 +217,8 @@ class Admission:
         self._position = self._decided_at = 0
         """Positions of the newest rules that allowed all needs, and of those of the last check."""
         self._details: Details | None = None
+        self._refusal: tuple[str, bool] | None = None
+        self._refused: Sequence[Need] = ()
         self._is_ended = False
         self._started_s = 0.0 if caller.guard.audit is None else time.monotonic()
         self.stream: AuditedStream | None = None
@@ -243,7 +247,9 @@ class Admission:
             for need in needs:
                 self.stream.add_names(need.namespace, (need.pattern,) if need.pattern else ())
         if (error := self._decide(needs)) is not None:
+            self._refused = needs
             await self._refuse_unless_behind(error, needs)
+            self._refused = ()
         later = self._later = self._later or {}
         for need in needs:
             later.pop(need, None)
@@ -293,7 +299,7 @@ class Admission:
                 self.stream.details = self._details or {}
                 self.stream.end(result, self._decided_at)
             else:
-                namespace, names = _named(self._needs())
+                namespace, names = _named(self._refused or self._needs())
                 duration_s, who = time.monotonic() - self._started_s, caller.identity
                 audit.record(
                     who,
@@ -355,12 +361,12 @@ class Admission:
             raise again
 
     def _note(self, error: Denied, *, is_dry_run: bool) -> None:
-        """Count and log a refusal, once for a call, and keep it for the audit log."""
+        """Count and log a refusal, unless it repeats the last one, and keep it for the audit log."""
         caller, metadata = self._caller, error.metadata
         right, why = metadata.get("right", ""), metadata.get("why", "")
-        details = refusal(error.reason, is_dry_run=is_dry_run, right=right, why=why)
-        if details != self._details:
-            self._details = details
+        if self._refusal != (error.message, is_dry_run):
+            self._refusal = (error.message, is_dry_run)
+            self._details = refusal(error.reason, is_dry_run=is_dry_run, right=right, why=why)
             caller.guard.refusals.add(error, caller.identity, caller.source, self._name, is_dry_run=is_dry_run)
 
     def _until_expiry_s(self) -> float | None:

@@ -43,7 +43,8 @@ class GuardedStream(GrpcContext):
         try:
             try:
                 await call.admit()
-                call.open()
+                if not has_messages:
+                    call.open()
                 await self._run_until_revoked(method, self._checked(request) if has_messages else request)
             except TallystickError as error:
                 await calls.abort(self, error)
@@ -108,9 +109,16 @@ class GuardedStream(GrpcContext):
         async for message in messages:
             if first is None:
                 first = message
-                if row.trim is not None:
-                    row.trim(message, self.principal)
-                await self._call.admit_more(row.needs(message))
+                await self._open_with(message)
             else:
                 await self._call.admit_more(row.later(first, message))
             yield message
+
+    async def _open_with(self, first: Any) -> None:
+        """The first audit line waits for the first message, which names the object."""
+        if self._row.trim is not None:
+            self._row.trim(first, self.principal)
+        await self._call.admit_more(self._row.needs(first))
+        self._call.open()
+        if self._call.stream is not None:
+            self._call.stream.received = 1

@@ -14,6 +14,7 @@ from collections import deque
 from typing import Final, Protocol
 
 from tallystick.errors import TallystickError, Unavailable, Undecided
+from tallystick_node.access.active_rules import without_recheck
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class WorkerTasks:
         else:
             worker_tasks = self._tasks[guid] = deque([task])
             self._running[guid] = asyncio.get_running_loop().create_task(
-                self._run_tasks(guid, worker_tasks), name="chore"
+                self._run_tasks(guid, worker_tasks), name="chore", context=without_recheck()
             )
 
     async def wait_idle(self, guid: bytes) -> None:

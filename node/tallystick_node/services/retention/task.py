@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
+from tallystick_node.access.active_rules import without_recheck
 from tallystick_node.core.retention_types import CompactResult, RetentionPolicy
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.services.retention.archive.base import ArchiveError
@@ -232,7 +233,7 @@ class RetentionTask:
         if len(self._asked) >= RUNS_ASKED:
             raise Overloaded("too many retention runs are waiting; retry later")
         results: list[LogRetained] = []
-        task = asyncio.create_task(self._report_results(*key, results))
+        task = asyncio.create_task(self._report_results(*key, results), context=without_recheck())
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
         self._asked[key] = asked = _Asked(task, results)
         return asked
