@@ -100,6 +100,7 @@ def append(agent: str, namespace: str = NAMESPACE, **fields: object) -> dict:
 
 IN = {"namespace": NAMESPACE}
 ONE = {"agent": ref("one")}
+WATCH = {**IN, "after": {"group": 1, "position": 0}}
 TEAM = {**IN, "prefix": "team/"}
 DOC = {"context": {**IN, "name": "doc"}}
 SYNC = {"open": {"context": {**IN, "name": OPEN_CONTEXT}, "actor": "x", "incarnation": bytes(16)}}
@@ -149,9 +150,9 @@ CASES: list[Case] = [
     *_cases("ListAgents ListStates ListLeases", TEAM, filtered()),
     *_cases("ListContexts", TEAM, filtered("contexts")),
     *_cases("ListNamespaces", {}, everywhere("read")),
-    *_cases("Watch", {**IN, "agent": "one"}, named("read", "one"), variant="agent"),
-    *_cases("Watch", {**IN, "agent_prefix": "team/"}, filtered(), variant="prefix"),
-    *_cases("Watch", IN, whole("read")._replace(near=_elsewhere(NAMESPACE)), variant="namespace"),
+    *_cases("Watch", {**WATCH, "agent": "one"}, named("read", "one"), variant="agent"),
+    *_cases("Watch", {**WATCH, "agent_prefix": "team/"}, filtered(), variant="prefix"),
+    *_cases("Watch", WATCH, whole("read")._replace(near=_elsewhere(NAMESPACE)), variant="namespace"),
     # Teams
     *_cases("ForkTeam TakeTeamCheckpoint", TEAM, prefixed("write", "team/")),
     *_cases("TakeTeamCheckpoint", IN, prefixed("write", ""), variant="of all"),

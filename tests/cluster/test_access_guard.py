@@ -129,6 +129,21 @@ async def test_each_request_of_an_append_stream_is_checked(cluster) -> None:
         assert {info.name: info.seq async for info in admin.agents()} == {"a": 1}
 
 
+@pytest.mark.parametrize("blocked", [[], ["ann"]], ids=["no grant", "blocked"])
+async def test_a_client_that_is_still_sending_gets_the_refusal(cluster, blocked) -> None:
+    await cluster.set_rules(blocked=blocked)
+
+    async def send_many(agent) -> None:
+        async with agent.stream() as stream:
+            for n in range(500):
+                await stream.append(ops.set("/n", n))
+
+    async with cluster.connect_as("ann") as ann:
+        for _ in range(20):
+            with pytest.raises(Denied):
+                await send_many(ann.agent("x"))
+
+
 async def test_a_stream_that_is_refused_at_once_has_one_line(cluster) -> None:
     await cluster.set_rules()
     async with raw_client(cluster, cluster.endpoint("a"), "ann") as ann:
@@ -158,7 +173,7 @@ async def test_a_reader_follows_a_context_and_cannot_change_it(cluster) -> None:
                 await eventually(has_arrived, within_s=WAIT_S, what="the edit")
                 followed.text("notes").append(" and mine")
                 await followed.flush()
-        assert (await admin.describe_context("plan")).schema == before.schema
+        assert (await admin.describe_context("plan")).schema_json == before.schema_json
         async with admin.context("plan") as again:
             assert again.to_json()["notes"] == "first"
 

@@ -34,6 +34,7 @@ from tests.cluster.harness_access_methods import (
     OPEN_CONTEXT,
     PRESENCE,
     SYNC,
+    WATCH,
     append,
 )
 from tests.cluster.harness_wait import eventually
@@ -162,7 +163,7 @@ async def openings(node):
         "Presence": PRESENCE,
         "Pull": {"context": {**IN, "name": "large"}},
         "Sync": SYNC,
-        "Watch": {**IN, "agent": "one"},
+        "Watch": {**WATCH, "agent": "one"},
         "WatchChanged": {**IN, "observed": {"logs": [{"agent": "one", "seq": 999}]}},
     }
 

@@ -8,6 +8,9 @@ CATCH_UP_S: Final = 0.5
 STREAM_NEEDS: Final = 1024
 """Agents of an `AppendStream`, the last ones written, whose revocation ends it. Each request is checked in any case."""
 
+FIRST_MESSAGE_S: Final = 1.0
+"""Time for which the refusal of a client's stream waits for its first message."""
+
 EXPIRY_MIN_S: Final = 0.05
 """Shortest interval between two checks of an open stream's token."""
 

@@ -12,8 +12,10 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, NoReturn
 
 import grpc
+from google.protobuf.message import DecodeError
 
 from tallystick.errors import TallystickError
+from tallystick_node.access import guard_limits
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Requirement
@@ -42,8 +44,10 @@ class GuardedStream(GrpcContext):
         result = CANCELLED
         try:
             try:
-                await call.admit()
-                if not has_messages:
+                if has_messages:
+                    await self._admit_sender(request)
+                else:
+                    await call.admit()
                     call.open()
                 await self._run_until_revoked(method, self._checked(request) if has_messages else request)
             except TallystickError as error:
@@ -73,6 +77,16 @@ class GuardedStream(GrpcContext):
         """End the method. The status is sent after that, so a client that reads nothing holds none of its resources."""
         self._status = (code, details, trailing_metadata)
         raise grpc.aio.AbortError
+
+    async def _admit_sender(self, messages: AsyncIterator[Any]) -> None:
+        """A refusal waits for the first message: a client whose write fails reports that in place of the status."""
+        try:
+            await self._call.admit()
+        except TallystickError:
+            with contextlib.suppress(TimeoutError, DecodeError):
+                async with asyncio.timeout(guard_limits.FIRST_MESSAGE_S):
+                    await anext(aiter(messages), None)
+            raise
 
     async def _send_status(self, code: grpc.StatusCode, details: str, trailing_metadata: Any) -> None:
         if self._first_write is not None:
