@@ -22,7 +22,7 @@ from google.rpc.status_pb2 import Status
 import tallystick.v1
 from tallystick._rpc.call_limits import FRAME_BYTES
 from tallystick._rpc.frames import FrameConnection, open_frames
-from tallystick.v1 import calls_pb2, calls_pb2_grpc
+from tallystick.v1 import calls_pb2, calls_pb2_grpc, state_pb2
 from tests.cluster.harness_access import AccessCluster
 
 WAIT_S = 30.0
@@ -45,6 +45,10 @@ def path_of(name: str) -> str:
 
 def request_of(method: str, /, **fields: object) -> Message:
     return message_factory.GetMessageClass(METHODS[method].input_type)(**fields)
+
+
+def _parser(method: str):
+    return message_factory.GetMessageClass(METHODS[method].output_type).FromString
 
 
 def new_token(name: str, **members: object) -> tuple[str, dict]:
@@ -83,10 +87,13 @@ class Answer(NamedTuple):
 
 
 async def end_of(stream) -> Answer:
-    """Reads a stream to its end."""
+    """Reads a stream to its end, or to the refusal of an append."""
     try:
-        while await stream.read() is not grpc.aio.EOF:
-            pass
+        while (response := await stream.read()) is not grpc.aio.EOF:
+            if isinstance(response, state_pb2.AppendStreamResponse) and response.error.reason == "DENIED":
+                stream.cancel()
+                code = grpc.StatusCode.PERMISSION_DENIED.value[0]
+                return Answer(code, "DENIED", response.error.message, dict(response.error.metadata))
     except grpc.aio.AioRpcError as error:
         return Answer.of_error(error)
     return Answer()
@@ -157,7 +164,7 @@ class RawClient:
     async def open(self, method: str, *requests: Message):
         """A stream that has sent these messages."""
         path, options = path_of(method), {"metadata": self.metadata, "timeout": WAIT_S}
-        parse = message_factory.GetMessageClass(METHODS[method].output_type).FromString
+        parse = _parser(method)
         if not METHODS[method].client_streaming:
             return self.channel.unary_stream(path, None, parse)(requests[0].SerializeToString(), **options)
 
@@ -173,7 +180,9 @@ class RawClient:
         if METHODS[method].client_streaming:
             data = iter([request.SerializeToString() for request in requests])
             return await end_of(
-                self.channel.stream_stream(path_of(method))(data, metadata=self.metadata, timeout=WAIT_S)
+                self.channel.stream_stream(path_of(method), None, _parser(method))(
+                    data, metadata=self.metadata, timeout=WAIT_S
+                )
             )
         stream = await self.open(method, *requests)
         try:

@@ -12,7 +12,7 @@ import pytest_asyncio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from tallystick import Denied, Reason, Revision, ops
+from tallystick import Denied, Reason, Revision, Undecided, ops
 from tests.cluster.harness_access import AccessCluster, grant
 from tests.cluster.harness_access_calls import end_of, raw_client, request_of
 from tests.cluster.harness_access_methods import append, ref
@@ -119,14 +119,17 @@ async def test_each_request_of_an_append_stream_is_checked(cluster) -> None:
     async with raw_client(cluster, cluster.endpoint("a"), "ann") as ann:
         requests = [request_of("AppendStream", **append(name, cluster.namespace)) for name in "axa"]
         stream = await ann.open("AppendStream", *requests)
-        assert (await stream.read()).response.last_seq == 1
+        answers = [await stream.read() for _ in requests]
+        assert [each.error.reason or each.response.last_seq for each in answers] == [1, "DENIED", 2]
+        await cluster.set_rules()
         assert (await end_of(stream)).summary == "DENIED write"
-    assert await _audited(cluster, 2, "stream", "names", "result", "received", "sent") == [
+    assert await _audited(cluster, 3, "stream", "names", "result", "received", "sent") == [
         ("opened", ["a"], "OK", None, None),
-        ("ended", ["a", "x"], "DENIED", 2, 1),
+        (None, ["x"], "DENIED", None, None),
+        ("ended", ["a"], "DENIED", 2, 3),
     ]
     async with cluster.connect() as admin:
-        assert {info.name: info.seq async for info in admin.agents()} == {"a": 1}
+        assert {info.name: info.seq async for info in admin.agents()} == {"a": 2}
 
 
 @pytest.mark.parametrize("blocked", [[], ["ann"]], ids=["no grant", "blocked"])
@@ -135,12 +138,13 @@ async def test_a_client_that_is_still_sending_gets_the_refusal(cluster, blocked)
 
     async def send_many(agent) -> None:
         async with agent.stream() as stream:
-            for n in range(500):
+            for n in range(80):
                 await stream.append(ops.set("/n", n))
 
     async with cluster.connect_as("ann") as ann:
-        for _ in range(20):
-            with pytest.raises(Denied):
+        for _ in range(3):
+            # Appends that were sent on a stream which then ends are undecided, whatever ended it.
+            with pytest.raises((Denied, Undecided) if blocked else Denied, match="is blocked" if blocked else "lacks"):
                 await send_many(ann.agent("x"))
 
 

@@ -24,7 +24,17 @@ from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
-from tallystick.errors import Corrupt, Invalid, Reason, StaleOwner, TallystickError, Unavailable, Undecided, error_for
+from tallystick.errors import (
+    Corrupt,
+    Denied,
+    Invalid,
+    Reason,
+    StaleOwner,
+    TallystickError,
+    Unavailable,
+    Undecided,
+    error_for,
+)
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.v1 import common_pb2, state_pb2
@@ -215,6 +225,8 @@ class AppendStream:
         self._fail(Unavailable("the stream is closed", reason=Reason.STOPPING))
 
     def _check_usable(self) -> None:
+        if isinstance(self._error, Denied):  # not `Unavailable`, which asks for a retry
+            raise Denied(self._error.message, reason=self._error.reason, metadata=self._error.metadata)
         if self._error is not None:
             raise Unavailable(f"the stream has ended: {self._error.message}", reason=Reason.STOPPING) from self._error
         if self._runner is None:

@@ -8,8 +8,11 @@ CATCH_UP_S: Final = 0.5
 STREAM_NEEDS: Final = 1024
 """Agents of an `AppendStream`, the last ones written, whose revocation ends it. Each request is checked in any case."""
 
-FIRST_MESSAGE_S: Final = 1.0
-"""Time for which the refusal of a client's stream waits for its first message."""
+DRAIN_PAUSE_S: Final = 0.1
+"""The refusal of a client's stream is sent once the client has sent nothing for this long."""
+
+DRAIN_S: Final = 1.0
+"""Longest wait for such a pause."""
 
 EXPIRY_MIN_S: Final = 0.05
 """Shortest interval between two checks of an open stream's token."""

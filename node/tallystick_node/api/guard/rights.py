@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from tallystick.errors import Denied
+from tallystick.v1 import state_pb2
 from tallystick_node.access.guard import Principal, Requirement
 from tallystick_node.access.needs import Need, Reach
 from tallystick_node.access.permissions import Kind
@@ -30,6 +32,7 @@ class Row(NamedTuple):
         needs: of its request, or of the first message if the client sends a stream.
         is_always_enforced, shows_alarms: see `Requirement`.
         later: returns the needs of a further message, given the first one and that one.
+        refusal: returns the response to a refused message, if each gets one response. None: it ends the stream.
         trim: removes optional parts of the first message that the caller has no right to.
     """
 
@@ -37,6 +40,7 @@ class Row(NamedTuple):
     is_always_enforced: bool = False
     shows_alarms: bool = False
     later: Callable[[Any, Any], Sequence[Need]] = lambda _first, _message: ()
+    refusal: Callable[[Denied], Any] | None = None
     trim: Callable[[Any, Principal], None] | None = None
 
     @property
@@ -161,6 +165,11 @@ def _save_version(request: Any) -> Sequence[Need]:
     return [*_context(WRITE)(request), *agents]
 
 
+def _refused_append(error: Denied) -> state_pb2.AppendStreamResponse:
+    refused = state_pb2.Error(reason=error.reason, message=error.message, metadata=error.metadata)
+    return state_pb2.AppendStreamResponse(error=refused)
+
+
 def _sync(message: Any) -> Sequence[Need]:
     opening = message.open
     return [*(_context(WRITE)(opening) if opening.new_roots else ()), *_context(READ)(opening)]
@@ -184,7 +193,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
     **_rows(
         "StateService",
         Append=_agent(WRITE),
-        AppendStream=Row(_agent(WRITE), later=lambda _first, message: _agent(WRITE)(message)),
+        AppendStream=Row(_agent(WRITE), later=lambda _first, message: _agent(WRITE)(message), refusal=_refused_append),
         Read=_agent(READ),
         ListMutations=_agent(READ),
         Checkpoint=_agent(WRITE),

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import grpc
 from google.protobuf.message import DecodeError
 
-from tallystick.errors import TallystickError
+from tallystick.errors import Denied, Reason, TallystickError
 from tallystick_node.access import guard_limits
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.audit.log import OK
@@ -34,6 +34,9 @@ class GuardedStream(GrpcContext):
         self._row = row
         self._first_write: asyncio.Future[None] | None = None
         self._status: tuple[grpc.StatusCode, str, Any] | None = None
+        self._unanswered = 0
+        """Messages less responses. It has a meaning only if each message gets one response."""
+        self._answered = asyncio.Event()
 
     async def serve(self, method: Callable[[Any, Any], Any], request: Any, *, has_messages: bool) -> None:
         """Run a method, which yields or writes its responses. With `has_messages`, `request` is the client's stream."""
@@ -79,13 +82,10 @@ class GuardedStream(GrpcContext):
         raise grpc.aio.AbortError
 
     async def _admit_sender(self, messages: AsyncIterator[Any]) -> None:
-        """A refusal waits for the first message: a client whose write fails reports that in place of the status."""
         try:
             await self._call.admit()
         except TallystickError:
-            with contextlib.suppress(TimeoutError, DecodeError):
-                async with asyncio.timeout(guard_limits.FIRST_MESSAGE_S):
-                    await anext(aiter(messages), None)
+            await _drain(messages)
             raise
 
     async def _send_status(self, code: grpc.StatusCode, details: str, trailing_metadata: Any) -> None:
@@ -117,16 +117,43 @@ class GuardedStream(GrpcContext):
             async for response in responses:
                 self._call.recheck()  # the task that waits for a revocation may not have run yet
                 await self.write(response)
+                self._unanswered -= 1
+                self._answered.set()
 
     async def _checked(self, messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
-        row, first = self._row, None
+        """Yield the messages that are allowed."""
+        row, requirement, first = self._row, self._row.requirement, None
         async for message in messages:
-            if first is None:
-                first = message
-                await self._open_with(message)
-            else:
-                await self._call.admit_more(row.later(first, message))
+            try:
+                is_refused = row.refusal is not None and not self.principal.may(requirement, message)
+                if is_refused and await self._answer_refusal(message):
+                    continue
+                if first is None:
+                    first = message
+                    await self._open_with(message)
+                else:
+                    await self._call.admit_more(row.later(first, message))
+            except TallystickError:
+                await _drain(messages)
+                raise
+            self._unanswered += 1
             yield message
+
+    async def _answer_refusal(self, message: Any) -> bool:
+        """Refuse one request, after the responses to the earlier ones. Return False if newer rules allow it."""
+        alone = Admission(self.principal, self._name, self._row.requirement, message)
+        try:
+            await alone.admit()
+        except Denied as error:
+            alone.end(error.reason)
+            if error.reason is not Reason.DENIED or self._row.refusal is None:
+                raise
+            while self._unanswered:
+                self._answered.clear()
+                await self._answered.wait()
+            await self.write(self._row.refusal(error))
+            return True
+        return False
 
     async def _open_with(self, first: Any) -> None:
         """The first audit line waits for the first message, which names the object."""
@@ -136,3 +163,12 @@ class GuardedStream(GrpcContext):
         self._call.open()
         if self._call.stream is not None:
             self._call.stream.received = 1
+
+
+async def _drain(messages: AsyncIterator[Any]) -> None:
+    """Drop messages until the client pauses. A gRPC client whose write fails reports that in place of the status."""
+    with contextlib.suppress(TimeoutError, StopAsyncIteration, DecodeError):
+        async with asyncio.timeout(guard_limits.DRAIN_S):
+            while True:
+                async with asyncio.timeout(guard_limits.DRAIN_PAUSE_S):
+                    await anext(aiter(messages))
