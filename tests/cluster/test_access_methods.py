@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tallystick.testing.ports import FreeAddresses
+from tallystick import ops
 from tallystick_node.api.guard.rights import RIGHTS
 from tallystick_node.cli import certs
 from tests.cluster.harness_access import AccessCluster, grant
@@ -67,14 +67,16 @@ def _make_nameless_certificate(cluster: AccessCluster) -> None:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory):
     """One node of three, and callers whose connections stay open while the rules change."""
-    addresses, folder = FreeAddresses(), tmp_path_factory.mktemp("methods")
-    token_port = next(addresses)
-    cluster = AccessCluster(folder, flags=["--audit"], node_flags={NODE: [f"--token-address={token_port}"]})
+    folder = tmp_path_factory.mktemp("methods")
+    cluster = AccessCluster(folder, flags=["--audit"], token_ports=True)
+    token_port = cluster.token_endpoint(NODE)
     _make_nameless_certificate(cluster)
     async with cluster, contextlib.AsyncExitStack() as stack:
         await cluster.wait_for_leader()
         async with cluster.connect(NAMESPACE) as admin:
             await admin.create_context(OPEN_CONTEXT)
+            for watched in ("one", "team/a"):  # so that watches have a first response at once
+                await admin.agent(watched).append(ops.set("/n", 1))
         await cluster.set_rules(tokens={**ISSUED, **TOKENS["revoked"][1]})
         port = cluster.endpoint(NODE)
         credentials = {
@@ -88,7 +90,6 @@ async def node(tmp_path_factory):
             who: await stack.enter_async_context(raw_client(cluster, *each)) for who, each in credentials.items()
         }
         yield SimpleNamespace(cluster=cluster, callers=callers, token_port=token_port, audit=folder / NODE / "audit")
-    addresses.close()
 
 
 async def test_each_method_has_a_row_and_a_case() -> None:
