@@ -21,10 +21,12 @@ from pathlib import Path
 from typing import Final
 
 from tallystick_node.backups import file
+from tallystick_node.backups.access import KeptAccess, RestoredAccess, restored_document
 from tallystick_node.backups.data_folder import JOURNAL_NAME, cluster_of, copy_data
 from tallystick_node.consensus.members import FIRST_GROUP, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
+from tallystick_node.core.access import SetAccess
 from tallystick_node.core.context_types import AllocateWriters, StartEpoch, WriterIdsResult
 from tallystick_node.storage.errors import StorageError, WrongDataFolderError
 from tallystick_node.storage.files import RealFiles
@@ -60,8 +62,8 @@ class RestoreId:
 
     Attributes:
         group: group of the cluster's revisions, from 2 to 2**32 - 1.
-        digest: digest of the restored state, the members and the cluster id, which must be equal on all nodes. Empty
-            means that it is not checked.
+        digest: digest of the restored state, the members, the cluster id and the access rules, which must be equal on
+            all nodes. Empty means that it is not checked.
     """
 
     group: int
@@ -91,6 +93,7 @@ class Restored:
         position: global position of the newest event.
         old_cluster_id: cluster of the backup, or empty if unknown.
         has_documents: whether the backup contained documents.
+        access: None if it contained no access rules.
     """
 
     id: RestoreId
@@ -98,16 +101,25 @@ class Restored:
     agents: int
     old_cluster_id: str
     has_documents: bool
+    access: RestoredAccess | None = None
 
 
 def restore(
-    source: Path, folder: Path, restore_id: RestoreId, *, cluster_id: str, node_id: str, members: Members
+    source: Path,
+    folder: Path,
+    restore_id: RestoreId,
+    *,
+    cluster_id: str,
+    node_id: str,
+    members: Members,
+    kept: KeptAccess = KeptAccess.WITHOUT_TOKENS,
 ) -> Restored:
     """Make `folder` the data folder of a node with all data of `source`.
 
     Args:
         source: a backup file, or the data folder of a stopped node.
         members: members of the restored cluster. Their version and group are ignored.
+        kept: the part of the access rules that it gets.
 
     Raises:
         WrongDataFolderError: `folder` contains data, the source has the same cluster id, or it does not match
@@ -132,7 +144,7 @@ def restore(
                 copy_data(source, making)
             else:
                 file.unpack(source, making)
-            restored = _prepare(source, making, restore_id, cluster_id, members)
+            restored = _prepare(source, making, restore_id, cluster_id, members, kept)
             _move(making, folder)
             bind_folder(folder, cluster_id=cluster_id, node_id=node_id)
             finished = True
@@ -168,7 +180,9 @@ def _remove_restored(folder: Path) -> None:
             shutil.rmtree(folder / name)
 
 
-def _prepare(source: Path, making: Path, restore_id: RestoreId, cluster_id: str, members: Members) -> Restored:
+def _prepare(
+    source: Path, making: Path, restore_id: RestoreId, cluster_id: str, members: Members, kept: KeptAccess
+) -> Restored:
     """Verify the copied data, and make it the state of a new cluster."""
     has_documents = _verify(making)
     with closing(Database.open(making / STATE_NAME, checked_bytes=0)) as database:
@@ -176,21 +190,25 @@ def _prepare(source: Path, making: Path, restore_id: RestoreId, cluster_id: str,
         if restore_id.group == old.group:
             raise WrongDataFolderError(f"the cluster of {source} has the group {old.group}: omit --restore-id")
         stored = members.numbered(old.version, restore_id.group, old.effects_id).encode()
-        digest = hashlib.sha256(database.digest + stored + cluster_id.encode()).digest()[:_DIGEST_BYTES]
+        rules = database.reads.access.current()
+        document, access = restored_document(rules.document, kept)
+        changes = [] if document == rules.document else [SetAccess(rules.time_unix_ms, document, rules.position, ACTOR)]
+        digest = hashlib.sha256(database.digest + stored + cluster_id.encode() + document).digest()[:_DIGEST_BYTES]
         if restore_id.digest not in (b"", digest):
             raise WrongDataFolderError(
                 f"the first node was restored from another backup than {source}, or with another cluster id "
                 "or other members: give the same members and addresses on all nodes"
+                + (", and --keep-tokens on all or none" if access is not None else "")
             )
         index, term = database.applied_index + 1, max(database.applied_term, 1)
         writers = AllocateWriters(0, NAMESPACE, writers_between(restore_id.group), ACTOR)
-        ((applied, *_),) = database.apply([(index, term, [writers, *_unseals(database)], stored)])
+        ((applied, *_),) = database.apply([(index, term, [writers, *_unseals(database), *changes], stored)])
         if not isinstance(applied.outcome, WriterIdsResult):
             raise StorageError(f"{source} was restored too many times: {applied.outcome}")
         database.checkpoint()
         position, agents = database.position, database.reads.agent_count
     _begin_journal(making / JOURNAL_NAME, index, term)
-    return Restored(RestoreId(restore_id.group, digest), position, agents, "", has_documents)
+    return Restored(RestoreId(restore_id.group, digest), position, agents, "", has_documents, access)
 
 
 def _unseals(database: Database) -> Iterator[StartEpoch]:

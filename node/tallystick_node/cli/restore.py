@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shlex
 from collections.abc import Iterator, Mapping
@@ -11,12 +12,15 @@ from typing import Final
 import click
 
 from tallystick import Revision
+from tallystick_node.access.rules import Mode
+from tallystick_node.backups.access import KeptAccess
 from tallystick_node.backups.restore import Restored, RestoreId
 from tallystick_node.backups.restore import restore as restore_folder
 from tallystick_node.cli.backup_places import open_source
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.cli.printable import printable
+from tallystick_node.cli.restored_access import show_access
 from tallystick_node.cli.serve import setting_options, storage_exit_code
 from tallystick_node.cli.store_folder import new_restore_id, restore_store, stopped_data
 from tallystick_node.config.loading import load
@@ -55,6 +59,7 @@ class _RestoreIdType(click.ParamType[RestoreId]):
     type=_RestoreIdType(),
     help="Restore id printed by the restore of the first node; required for each other node.",
 )
+@click.option("--keep-tokens", is_flag=True, help="Keep the tokens of the backup, also those that were revoked later.")
 @click.option("--json", "as_json", is_flag=True, help="JSON output, for programs.")
 @click.option(
     "--config",
@@ -75,6 +80,7 @@ def restore(
     config_file: Path | None,
     store: Path | None,
     *,
+    keep_tokens: bool,
     as_json: bool,
     **flags: object,
 ) -> None:
@@ -87,14 +93,21 @@ def restore(
     new.
 
     For a cluster of several nodes, name all with --member and run this for each of them with the same BACKUP.
+
+    Access rules are restored without their tokens. A store in a folder gets no rules.
     """
+    if keep_tokens and store is not None:
+        raise CliError("a store in a folder has no access rules and no tokens", ExitCode.USAGE, "Remove --keep-tokens.")
     given = {name: value for name, value in flags.items() if value is not None and value != ()}
     with open_source(backup) as (location, path), stopped_data(path) as source:
         if store is not None:
             _restore_store(source, store, given, as_json=as_json)
         else:
             config = load(given, os.environ, config_file)
-            _restore_node(location, source, restore_id, config, {**given, "config": config_file}, as_json=as_json)
+            restored = _restore_node(source, restore_id, config, keep_tokens=keep_tokens)
+            _show(restored, config, as_json=as_json)
+            if not as_json and restore_id is None:
+                _show_next(location, restored, config, {**given, "config": config_file}, keep_tokens=keep_tokens)
 
 
 def _restore_store(source: Path, store: Path, given: Mapping[str, object], *, as_json: bool) -> None:
@@ -108,17 +121,10 @@ def _restore_store(source: Path, store: Path, given: Mapping[str, object], *, as
         write_json({"store": str(store), **_record(restored)})
     else:
         click.echo(printable(f"Restored into {store}: {_content(restored)}."))
+        show_access(restored.access)
 
 
-def _restore_node(
-    location: str,
-    source: Path,
-    restore_id: RestoreId | None,
-    config: NodeConfig,
-    given: Mapping[str, object],
-    *,
-    as_json: bool,
-) -> None:
+def _restore_node(source: Path, restore_id: RestoreId | None, config: NodeConfig, *, keep_tokens: bool) -> Restored:
     if config.join:
         raise CliError(
             "a restored node starts a new cluster, but the setting join is on",
@@ -127,24 +133,31 @@ def _restore_node(
         )
     members = Members.of(Member(each.node_id, each.client_endpoint, each.peer_endpoint) for each in config.members)
     chosen = restore_id or new_restore_id()
+    kept = KeptAccess.ALL if keep_tokens else KeptAccess.WITHOUT_TOKENS
     try:
-        restored = restore_folder(
-            source, config.data_folder, chosen, cluster_id=config.cluster_id, node_id=config.node_id, members=members
+        return restore_folder(
+            source,
+            config.data_folder,
+            chosen,
+            cluster_id=config.cluster_id,
+            node_id=config.node_id,
+            members=members,
+            kept=kept,
         )
     except StorageError as error:
         raise CliError(str(error), storage_exit_code(error)) from error
-    _show(restored, config, as_json=as_json)
-    if not as_json and restore_id is None:
-        _show_next(location, restored, config, given)
 
 
 def _show(restored: Restored, config: NodeConfig, *, as_json: bool) -> None:
+    if config.tls is None and restored.access is not None and restored.access.mode is Mode.ENFORCE:
+        click.echo("The backup has enforced access rules: start the node with TLS, or it serves nobody.", err=True)
     if as_json:
         node = {"cluster_id": config.cluster_id, "node_id": config.node_id, "data_folder": str(config.data_folder)}
         write_json({"restore_id": str(restored.id), **node, **_record(restored)})
         return
     where = f"node {config.node_id} of cluster {config.cluster_id} in {config.data_folder}"
     click.echo(printable(f"Restored {where}: {_content(restored)}."))
+    show_access(restored.access)
 
 
 def _record(restored: Restored) -> dict[str, object]:
@@ -153,6 +166,7 @@ def _record(restored: Restored) -> dict[str, object]:
         "agents": restored.agents,
         "documents": restored.has_documents,
         "old_cluster_id": restored.old_cluster_id,
+        "access": None if restored.access is None else dataclasses.asdict(restored.access),
     }
 
 
@@ -162,7 +176,9 @@ def _content(restored: Restored) -> str:
     return f"revision {revision}, {pluralize(restored.agents, 'agent')}, {documents} documents"
 
 
-def _show_next(location: str, restored: Restored, config: NodeConfig, given: Mapping[str, object]) -> None:
+def _show_next(
+    location: str, restored: Restored, config: NodeConfig, given: Mapping[str, object], *, keep_tokens: bool
+) -> None:
     """Print the next steps, as commands."""
     others = [member for member in config.members if member.node_id != config.node_id]
     if others:
@@ -172,6 +188,7 @@ def _show_next(location: str, restored: Restored, config: NodeConfig, given: Map
         own = {"node_id": member.node_id} | {name: endpoint for name, endpoint in endpoints.items() if name in given}
         shared = {name: value for name, value in given.items() if name not in _OWN_SETTINGS}
         words = ["restore", location, "--restore-id", str(restored.id), *_flags({**shared, **own})]
+        words += ["--keep-tokens"] if keep_tokens else []
         click.echo(printable(f"  {shlex.join(['tallystick', *words])}"))
     click.echo(f"\nThen start {'each node' if others else 'the node'} with its settings:")
     click.echo(printable(f"  {shlex.join(['tallystick', 'serve', *_flags(given)])}"))

@@ -12,9 +12,11 @@ from typing import Final
 
 from tallystick._folder.files import DATA_NAME, NODE_NAME, data_folder_of, prepare_folder
 from tallystick._folder.lock_file import LockFile, has_clients
+from tallystick_node.backups.access import KeptAccess
 from tallystick_node.backups.restore import Restored, RestoreId, restore
 from tallystick_node.cli.child_nodes import LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.restored_access import show_access
 from tallystick_node.cli.serve import storage_exit_code
 from tallystick_node.consensus.members import FIRST_GROUP, Member, Members
 from tallystick_node.storage.errors import StorageError
@@ -58,30 +60,43 @@ def new_restore_id() -> RestoreId:
 
 
 def restore_nodes(backup: Path, nodes: Sequence[LocalNode], cluster_id: str) -> None:
-    """Make the data folders of a new cluster on this machine.
+    """Make the data folders of a new cluster on this machine. It has no TLS, and so no access rules.
 
     Raises:
         CliError: the backup is damaged, or programs use it.
     """
     members = Members.of(Member(node.node_id, node.client_endpoint, node.peer_endpoint) for node in nodes)
-    restore_id = new_restore_id()
+    restore_id, access = new_restore_id(), None
     with stopped_data(backup) as source:
         for node in nodes:
             try:
                 restored = restore(
-                    source, node.folder, restore_id, cluster_id=cluster_id, node_id=node.node_id, members=members
+                    source,
+                    node.folder,
+                    restore_id,
+                    cluster_id=cluster_id,
+                    node_id=node.node_id,
+                    members=members,
+                    kept=KeptAccess.NOTHING,
                 )
             except StorageError as error:
                 raise CliError(str(error), storage_exit_code(error)) from error
-            restore_id = restored.id
+            restore_id, access = restored.id, restored.access
+    show_access(access)
 
 
 def restore_store(source: Path, folder: Path) -> Restored:
-    """Make a store in a new folder with all data of a backup or of a stopped node. Raises as `backups.restore`."""
+    """Make a store in a new folder of a backup or a stopped node, without access rules. Raises as `restore`."""
     folder = folder.absolute()
     prepare_folder(folder)
     cluster_id = f"folder-{secrets.token_hex(8)}"
     members = Members.of([Member(FOLDER_NODE_ID)])
     return restore(
-        source, folder / DATA_NAME, new_restore_id(), cluster_id=cluster_id, node_id=FOLDER_NODE_ID, members=members
+        source,
+        folder / DATA_NAME,
+        new_restore_id(),
+        cluster_id=cluster_id,
+        node_id=FOLDER_NODE_ID,
+        members=members,
+        kept=KeptAccess.NOTHING,
     )

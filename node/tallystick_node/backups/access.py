@@ -1,0 +1,53 @@
+"""The access rules of a restored cluster. The backup does not know what was revoked after it was made."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, replace
+
+from tallystick.errors import Invalid
+from tallystick_node.access.rules import Mode, parse_rules
+from tallystick_node.storage.errors import StorageError
+
+
+class KeptAccess(enum.Enum):
+    """The part of the access rules that is restored."""
+
+    NOTHING = enum.auto()
+    """For nodes whose callers have no identity."""
+    WITHOUT_TOKENS = enum.auto()
+    ALL = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredAccess:
+    """The result for a backup that has access rules.
+
+    Attributes:
+        mode: of the restored rules; None if they were left out.
+    """
+
+    mode: Mode | None
+    blocked: tuple[str, ...] = ()
+    tokens_kept: int = 0
+    tokens_left_out: int = 0
+
+
+def restored_document(document: bytes, kept: KeptAccess) -> tuple[bytes, RestoredAccess | None]:
+    """Return the document for the restored cluster, and what it has; None if the backup has no rules.
+
+    Raises:
+        StorageError: this version cannot read the document.
+    """
+    if not document:
+        return b"", None
+    if kept is KeptAccess.NOTHING:
+        return b"", RestoredAccess(None)
+    try:
+        rules = parse_rules(document)
+    except Invalid as error:
+        raise StorageError(f"restore this backup with the version that made it: {error.message}") from error
+    if kept is KeptAccess.ALL or not rules.tokens:
+        return document, RestoredAccess(rules.mode, rules.blocked, tokens_kept=len(rules.tokens))
+    without = replace(rules, tokens={}).encode()
+    return without, RestoredAccess(rules.mode, rules.blocked, tokens_left_out=len(rules.tokens))
