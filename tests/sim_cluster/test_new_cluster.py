@@ -8,6 +8,7 @@ import pytest
 
 from tallystick import Client, ops
 from tallystick.testing import SimCluster
+from tallystick_node.core.access import Checked
 from tallystick_node.core.logs import Append
 from tallystick_node.core.state_machine import Command
 from tallystick_node.core.steps import BeginStep
@@ -45,7 +46,7 @@ def test_the_first_request_uses_the_newest_version(
     decode = applier.decode_commands
 
     def recorded(data: bytes) -> list[Command]:
-        commands.extend(decode(data))
+        commands.extend(each.command if isinstance(each, Checked) else each for each in decode(data))
         return decode(data)
 
     monkeypatch.setattr(applier, "decode_commands", recorded)

@@ -27,6 +27,7 @@ from tests.simulation.seed import SECONDS, Plan
 @click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes.")
 @click.option("--contexts", is_flag=True, help="The nodes of each seed hold contexts, not those of each fifth alone.")
 @click.option("--members", is_flag=True, help="Members are added, removed and replaced meanwhile.")
+@click.option("--access", is_flag=True, help="The access rules change in each seed, not in each fifth alone.")
 @click.option("--basic", is_flag=True, help="Clients only read and write agents, which takes a quarter of the time.")
 @click.option("--no-shrink", is_flag=True, help="Show failures as they are.")
 def main(
@@ -39,6 +40,7 @@ def main(
     *,
     contexts: bool,
     members: bool,
+    access: bool,
     basic: bool,
     no_shrink: bool,
 ) -> None:
@@ -46,7 +48,7 @@ def main(
     counts = [int(count) for count in nodes.split(",")]
     chosen = tuple(kinds.split(",")) if kinds else None
     plans = [
-        Plan(seed, count, seconds, chosen, contexts, members=members, basic=basic)
+        Plan(seed, count, seconds, chosen, contexts, members=members, basic=basic, access=access)
         for seed in parse_seeds(seeds)
         for count in counts
     ]

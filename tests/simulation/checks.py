@@ -28,6 +28,7 @@ from tallystick_node.node import Removed
 from tallystick_node.sim import lost_data
 from tallystick_node.sim.cluster import SimCluster, SimulationFailed
 from tests.simulation.features import (
+    access,
     branches,
     causality,
     contexts,
@@ -145,6 +146,8 @@ async def heal_and_check(
             _fail("outboxes", complaint)
         for complaint in await schemas.broken(client, records.schemas):
             _fail("schemas", complaint)
+        for complaint in await access.broken(cluster, records.access, living):
+            _fail("access", complaint)
     check_promises(records, log.events, resolve_undecided(records.history, log.places, at_s=cluster.now_s))
 
 

@@ -25,7 +25,7 @@ from tallystick_node.backups.restore import RestoreId, restore
 from tallystick_node.consensus.members import Member, Members
 from tallystick_node.sim.cluster import SimCluster
 from tallystick_node.sim.disk import JOURNAL_FOLDER, SimFile
-from tests.simulation.features import document_editing, teams
+from tests.simulation.features import access, document_editing, teams
 from tests.simulation.features.document_editing import Edit, Edits
 from tests.simulation.workload import NAMESPACE, Records
 
@@ -116,7 +116,7 @@ def check_restored(
 ) -> str:
     """Return what is wrong in a cluster restored from a backup, or an empty string."""
     other_seed = seed + 2**32  # else its clients would draw the same idempotency keys as in the first cluster
-    with make_cluster(nodes, seed=other_seed, contexts=bool(records.edits)) as cluster:
+    with make_cluster(nodes, seed=other_seed, contexts=bool(records.edits), identity=access.ADMIN) as cluster:
         restore_all(cluster, saved)
         return cluster.run(lambda cluster: _check(cluster, saved, records))
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from tallystick_node.sim.cluster import SimCluster
 from tests.simulation.checks import PromiseBroken, heal_and_check
 from tests.simulation.consensus_watch import ConsensusWatch
+from tests.simulation.features.access import ADMIN
 from tests.simulation.features.payloads import GRACE_S
 from tests.simulation.features.retention import EVERY_S
 from tests.simulation.nemesis import Nemesis
@@ -24,6 +25,9 @@ CONTEXTS_EVERY = 5
 
 MEMBERS_EVERY = 5
 """In one seed of this many, the second, members are added, removed and replaced. Then no disk loses data."""
+
+ACCESS_EVERY = 5
+"""In one seed of this many, the fourth, the access rules are enforced and changed."""
 
 RESTORED_EVERY = 4
 """In one seed of this many, a backup is taken under load and a second cluster is restored from it."""
@@ -61,6 +65,7 @@ class Plan:
         restores: restore a cluster from a backup taken under load, regardless of the seed.
         members: change the members meanwhile, regardless of the seed.
         basic: only read and write agents, without the other features. That takes a quarter of the time.
+        access: change the access rules meanwhile, regardless of the seed.
         make_cluster: called with `nodes`, `seed=` and settings; tests pass broken clusters here.
     """
 
@@ -73,6 +78,7 @@ class Plan:
     restores: bool = False
     members: bool = False
     basic: bool = False
+    access: bool = False
 
     @property
     def has_contexts(self) -> bool:
@@ -83,6 +89,11 @@ class Plan:
     def has_members(self) -> bool:
         """Whether members change; not by default if `kinds` is given."""
         return self.members or (not self.basic and self.kinds is None and self.seed % MEMBERS_EVERY == 1)
+
+    @property
+    def has_access(self) -> bool:
+        """Whether the access rules change; not by default if `kinds` is given."""
+        return self.access or (not self.basic and self.kinds is None and self.seed % ACCESS_EVERY == 3)
 
     @property
     def has_restore(self) -> bool:
@@ -113,6 +124,7 @@ def run_seed(plan: Plan, script: Sequence[Step] | None = None) -> SeedPassed | S
         clock_jump_wait_s=GRACE_S,
         payload_grace_s=GRACE_S,
         retention_every_s=EVERY_S,
+        identity=ADMIN if plan.has_access else "",
     ) as cluster:
         try:
             life = cluster.run(lambda cluster: _life(cluster, plan, steps))
@@ -154,7 +166,7 @@ class _Life:
 
 
 async def _life(cluster: SimCluster, plan: Plan, script: Sequence[Step]) -> _Life:
-    workload = Workload(cluster, plan.seconds, basic=plan.basic)
+    workload = Workload(cluster, plan.seconds, basic=plan.basic, changes_rules=plan.has_access)
     saver = Saver(cluster, workload.records)
     runner = ScriptRunner(cluster)
     consensus = ConsensusWatch(cluster, lambda: runner.messages.end_s)

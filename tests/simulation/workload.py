@@ -36,6 +36,7 @@ from tests.simulation.features import (
     schemas,
     teams,
 )
+from tests.simulation.features.access import AccessRecords, Administrator
 from tests.simulation.features.branches import BranchClient, BranchRecords
 from tests.simulation.features.causality import CausalityClient, CausalityRecords
 from tests.simulation.features.context_admin import ContextAdmin
@@ -99,6 +100,7 @@ class Records:
         merges: agents whose branches are merged.
         outboxes: an agent that works offline.
         payments: an agent that pays on several branches.
+        access: changes of the access rules.
     """
 
     history: History = field(default_factory=History)
@@ -118,6 +120,7 @@ class Records:
     merges: MergeRecords = field(default_factory=MergeRecords)
     outboxes: OutboxRecords = field(default_factory=OutboxRecords)
     payments: PaymentRecords = field(default_factory=PaymentRecords)
+    access: AccessRecords = field(default_factory=AccessRecords)
 
 
 class Workload:
@@ -125,12 +128,16 @@ class Workload:
 
     Args:
         basic: only read and write agents.
+        changes_rules: also change the access rules; the cluster's clients must have the identity `access.ADMIN`.
     """
 
-    def __init__(self, cluster: SimCluster, seconds: float, *, basic: bool = False) -> None:
+    def __init__(
+        self, cluster: SimCluster, seconds: float, *, basic: bool = False, changes_rules: bool = False
+    ) -> None:
         self._cluster = cluster
         self._ends_s = cluster.now_s + seconds
         self._basic = basic
+        self._changes_rules = changes_rules
         self.records = Records()
         self._roamer: OfflineEditor | None = None
         if cluster.has_contexts and cluster.folder is not None:
@@ -157,6 +164,9 @@ class Workload:
             for number in range(WORKERS):
                 rng = random.Random(self._cluster.rng.random())
                 workers.create_task(self._work(f"worker-{number}", rng))
+            if self._changes_rules:
+                rng = random.Random(self._cluster.rng.random())
+                workers.create_task(Administrator(self._cluster, self.records.access, rng).run(self._ends_s))
             if self._basic:
                 return
             for number in range(leases.HOLDERS + 1):

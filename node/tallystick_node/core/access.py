@@ -80,6 +80,11 @@ class AccessTables(Protocol):
         ...
 
 
+def is_outdated(tables: Tables, command: Checked) -> bool:
+    """Return whether the document has changed since the command was checked."""
+    return command.access < tables.access.position
+
+
 def decide(tables: Tables, command: SetAccess) -> Applied:
     """Replace the document.
 

@@ -202,7 +202,7 @@ Outcome: TypeAlias = (
 def apply(tables: Tables, command: Command) -> Applied:
     """Apply one command and return its result and events."""
     if isinstance(command, Checked):
-        if command.access < tables.access.position:
+        if access.is_outdated(tables, command):
             return Applied(OlderRules(tables.access.position))
         return _decide(tables, command.command)
     return _decide(tables, command)

@@ -31,12 +31,15 @@ _DEFAULTS: Final = {
 class SimChannel:
     """Channel from a place in the network to an address."""
 
-    def __init__(self, network: Network, place: str, address: str, options: Sequence[tuple[str, int | str]]) -> None:
+    def __init__(
+        self, network: Network, place: str, address: str, options: Sequence[tuple[str, int | str]], identity: str = ""
+    ) -> None:
         figures = {**_DEFAULTS, **{name: value for name, value in options if isinstance(value, int)}}
         self._network = network
         self._loop = network.loop
         self._place = place
         self._address = address
+        self._identity = identity
         self._keepalive_s = (figures["grpc.keepalive_time_ms"] + figures["grpc.keepalive_timeout_ms"]) / 1000
         self._attempt_s = figures["grpc.min_reconnect_backoff_ms"] / 1000
         self._backoff_from_s = figures["grpc.initial_reconnect_backoff_ms"] / 1000
@@ -156,6 +159,7 @@ class SimChannel:
             return None
         self._attempt += 1
         self._backoff_s = self._backoff_from_s
+        connection.identity = self._identity
         self._link = _Link(self, connection)
         self._set_state(State.READY)
         waiting, self._waiting = self._waiting, {}

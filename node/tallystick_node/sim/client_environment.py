@@ -17,9 +17,10 @@ from tallystick_node.sim.network import CLIENTS, Network
 class SimEnvironment:
     """Implements `tallystick._rpc.environment.Environment`."""
 
-    def __init__(self, network: Network, place: str, rng: random.Random) -> None:
+    def __init__(self, network: Network, place: str, rng: random.Random, identity: str = "") -> None:
         self._network = network
         self._place = place
+        self._identity = identity
         self.rng = rng
         self.transport = Transport.TCP if place == CLIENTS else Transport.STREAM  # `SimTCP` serves no other place
 
@@ -36,4 +37,4 @@ class SimEnvironment:
         self, address: str, credentials: grpc.ChannelCredentials | None, options: Sequence[tuple[str, int]]
     ) -> grpc.aio.Channel:
         del credentials
-        return cast("grpc.aio.Channel", SimChannel(self._network, self._place, address, options))
+        return cast("grpc.aio.Channel", SimChannel(self._network, self._place, address, options, self._identity))

@@ -78,6 +78,7 @@ class SimCluster(Faults):
         small_journals: keep little of each journal, so that nodes which were briefly down need a snapshot.
         contexts: whether the nodes store shared documents.
         clock_jump_wait_s: how long removal by age waits after the clocks of a majority jumped.
+        identity: of its clients, as if their certificates had this name; empty: none. Access rules need one.
         settings: settings of all nodes by name, for example `heartbeat_s=0.05`.
 
     Attributes:
@@ -94,6 +95,7 @@ class SimCluster(Faults):
         small_journals: bool = False,
         contexts: bool = False,
         clock_jump_wait_s: float = JUMP_WAIT_S,
+        identity: str = "",
         **settings: object,
     ) -> None:
         names = list(_NAMES[:nodes] if isinstance(nodes, int) else nodes)
@@ -112,6 +114,7 @@ class SimCluster(Faults):
         self.loop.tcp = SimTCP(self.network)
         self._small_journals = small_journals
         self._clock_jump_wait_s = clock_jump_wait_s
+        self._identity = identity
         self.has_contexts = contexts
         self._settings = {**(_SMALL_SETTINGS if small_journals else {}), **settings}
         self.folder: Path | None = None
@@ -237,11 +240,13 @@ class SimCluster(Faults):
         place: str = CLIENTS,
         schemas: Iterable[SchemaKnowledge] = (),
         observe: bool = True,
+        identity: str | None = None,
     ) -> Client:
         """Return a real client on the simulated network. It knows all nodes, or at first only the given ones.
 
         Args:
             place: position in the network; partitions affect only clients at "clients".
+            identity: in place of that of the cluster's other clients.
         """
         return self._connect(
             nodes or self.node_ids,
@@ -252,6 +257,7 @@ class SimCluster(Faults):
             actor=actor,
             schemas=schemas,
             observe=observe,
+            identity=identity,
         )
 
     def _connect(
@@ -265,8 +271,10 @@ class SimCluster(Faults):
         actor: str = "",
         schemas: Iterable[SchemaKnowledge] = (),
         observe: bool = True,
+        identity: str | None = None,
     ) -> Client:
-        outside = SimEnvironment(self.network, place, random.Random(self._source.random()))
+        identity = self._identity if identity is None else identity
+        outside = SimEnvironment(self.network, place, random.Random(self._source.random()), identity)
         return Client(
             [self.endpoint(node_id) for node_id in nodes],
             namespace=namespace,

@@ -240,6 +240,8 @@ class Connection:
         self.places = (one, other)
         self.keepalive_s = keepalive_s
         self.is_broken = False
+        self.identity = ""
+        """Name in the certificate that the client would have, since there is no TLS here."""
         self._ways = (_Way(other, one), _Way(one, other))  # by receiving side
 
     def set_end(self, side: int, end: End, context: contextvars.Context) -> None:

@@ -119,6 +119,11 @@ class _Link:
         self._connection = connection
         self._calls: dict[int, _Call] = {}
 
+    @property
+    def identity(self) -> str:
+        """The client's identity, or empty."""
+        return self._connection.identity
+
     def send(self, frame: Frame) -> None:
         """Send a frame to the client."""
         self._connection.send(CLIENT, frame)
@@ -196,8 +201,9 @@ class _Call:
         return self._link.peer
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """Return no certificates."""
-        return {}
+        """Return a certificate that has only a common name, if the client has an identity."""
+        identity = self._link.identity
+        return {"x509_pem_cert": [b""], "x509_common_name": [identity.encode()]} if identity else {}
 
     def invocation_metadata(self) -> Metadata:
         return self._metadata
