@@ -63,7 +63,7 @@ class Access:
         """Return the newest access document and its revision.
 
         Raises:
-            Denied: there is a document, and it does not give this client the right `admin`.
+            Denied: there is a document that does not give this client the right `admin`, or it has no identity.
             Unavailable: no majority answered; with `BEHIND`, the nodes run a version without access rules.
         """
         with needs_upgraded_nodes("access control"):
@@ -96,9 +96,9 @@ class Access:
 
         Raises:
             Conflict: `ACCESS_CONFLICT`, the rules have changed since: read them again.
-            Invalid: the document is not valid (`metadata["path"]` is the place), it would leave this client without the
-                right `admin`, or the cluster has no TLS.
-            Denied: this client does not have the right `admin`.
+            Invalid: the document is not valid (`metadata["path"]` is the place), or would leave this client without the
+                right `admin`.
+            Denied: this client does not have the right `admin`, or has no identity, as without TLS.
             Unavailable: nothing happened; with `BEHIND`, a node still runs a version without access rules.
             Undecided: it may have been replaced: repeat the call with `metadata["idempotency_key"]`.
         """
@@ -115,8 +115,7 @@ class Access:
         """Return the identity of this client and its grants. It needs no right, and no majority of the nodes.
 
         Raises:
-            Denied: `UNAUTHENTICATED`, this client has no valid identity, or is blocked.
-            Invalid: the cluster has no TLS.
+            Denied: `UNAUTHENTICATED`, this client has no valid identity, as without TLS, or is blocked.
         """
         with needs_upgraded_nodes("access control"):
             answer = await self._calls.read(

@@ -2392,7 +2392,7 @@ class SyncAccess:
         """Return the newest access document and its revision.
 
         Raises:
-            Denied: there is a document, and it does not give this client the right `admin`.
+            Denied: there is a document that does not give this client the right `admin`, or it has no identity.
             Unavailable: no majority answered; with `BEHIND`, the nodes run a version without access rules.
         """
         return self._portal.run(self._inner.get(timeout_s=timeout_s))
@@ -2417,9 +2417,9 @@ class SyncAccess:
 
         Raises:
             Conflict: `ACCESS_CONFLICT`, the rules have changed since: read them again.
-            Invalid: the document is not valid (`metadata["path"]` is the place), it would leave this client without the
-                right `admin`, or the cluster has no TLS.
-            Denied: this client does not have the right `admin`.
+            Invalid: the document is not valid (`metadata["path"]` is the place), or would leave this client without the
+                right `admin`.
+            Denied: this client does not have the right `admin`, or has no identity, as without TLS.
             Unavailable: nothing happened; with `BEHIND`, a node still runs a version without access rules.
             Undecided: it may have been replaced: repeat the call with `metadata["idempotency_key"]`.
         """
@@ -2431,8 +2431,7 @@ class SyncAccess:
         """Return the identity of this client and its grants. It needs no right, and no majority of the nodes.
 
         Raises:
-            Denied: `UNAUTHENTICATED`, this client has no valid identity, or is blocked.
-            Invalid: the cluster has no TLS.
+            Denied: `UNAUTHENTICATED`, this client has no valid identity, as without TLS, or is blocked.
         """
         return self._portal.run(self._inner.whoami(timeout_s=timeout_s))
 

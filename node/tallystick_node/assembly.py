@@ -59,7 +59,7 @@ from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.schemas.validators import Validators
-from tallystick_node.services.access import AccessService
+from tallystick_node.services.access import AccessService, report_missing_tls
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.branches import BranchService
 from tallystick_node.services.causality import CausalityService
@@ -311,13 +311,19 @@ class NodeParts:
         )
         leases = LeaseService(self._log, self.database.reads.leases, self.time.unix_ms, lambda: self.replica.version)
         causality = CausalityService(self._log, self.database.reads.causality, self.feed, self.contexts.observed)
-        self.maintenance = MaintenanceServicer(self.status.report, headers)
+        self.maintenance = MaintenanceServicer(self.status.report, headers, self._log.recheck_newest)
         return ClientServer(
             self._host,
             StateServicer(store, leases, self._retention, headers),
             ClusterServicer(self.status.report, headers),
             self._config.max_concurrent_calls,
-            MemberServicer(self.runner, self.status.describe, headers, has_peers=self._config.peer_address is not None),
+            MemberServicer(
+                self.runner,
+                self.status.describe,
+                headers,
+                has_peers=self._config.peer_address is not None,
+                recheck=self._log.recheck_newest,
+            ),
             ContextServicer(
                 self._registry, self.contexts.merged, self.contexts.verifying, self.contexts.compacting, headers
             ),
@@ -363,11 +369,11 @@ class NodeParts:
         )
 
     def _access_service(self, headers: Headers) -> AccessServicer:
-        config, stored = self._config, self.database.reads.access
+        if self._config.tls is None:
+            report_missing_tls(self.access)
+        stored = self.database.reads.access
         service = AccessService(self._log, stored, self.access, self.time.unix_ms, lambda: self.replica.version)
-        return AccessServicer(
-            service, headers, has_tls=config.tls is not None, has_peers=config.peer_address is not None
-        )
+        return AccessServicer(service, headers)
 
     def _backup_service(self) -> BackupServicer:
         database, documents = self.database, self._config.data_folder / DOCUMENTS_NAME / DOCUMENTS_FILE_NAME

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tallystick.errors import Compacted, Invalid
+from tallystick.errors import Compacted
 from tallystick.v1 import access_pb2, access_pb2_grpc
 from tallystick_node.access.authentication import unauthenticated
 from tallystick_node.access.identity import Identity
@@ -19,18 +19,11 @@ from tallystick_node.services.access import AccessService
 
 
 class AccessServicer(access_pb2_grpc.AccessServiceServicer):
-    """Implements `tallystick.v1.AccessService`.
+    """Implements `tallystick.v1.AccessService`. The guard admits only callers with an identity, so none without TLS."""
 
-    Args:
-        has_tls: without it, callers have no identity.
-        has_peers: False for the only node of a store in a folder.
-    """
-
-    def __init__(self, service: AccessService, headers: Headers, *, has_tls: bool, has_peers: bool) -> None:
+    def __init__(self, service: AccessService, headers: Headers) -> None:
         self._service = service
         self._headers = headers
-        self._has_tls = has_tls
-        self._has_peers = has_peers
 
     @calls.unary
     async def GetAccess(  # noqa: N802
@@ -49,7 +42,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
     async def SetAccess(  # noqa: N802
         self, request: access_pb2.SetAccessRequest, context: Context
     ) -> access_pb2.SetAccessResponse:
-        sender = self._identity(context)
+        sender = _identity(context)
         try:
             expected = position_of(request.expected)
         except Compacted:  # it was read before a restore
@@ -61,7 +54,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
 
     @calls.unary
     async def WhoAmI(self, _request: access_pb2.WhoAmIRequest, context: Context) -> access_pb2.WhoAmIResponse:  # noqa: N802
-        caller, active = self._identity(context), self._service.active
+        caller, active = _identity(context), self._service.active
         names = {caller.name, *caller.groups, ANYONE}
         own = tuple(replace(grant, to=()) for grant in active.rules.grants if not names.isdisjoint(grant.to))
         return access_pb2.WhoAmIResponse(
@@ -75,12 +68,9 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             grants=canonical_json(Rules(grants=own).to_json()["grants"]),
         )
 
-    def _identity(self, context: Context) -> Identity:
-        caller = calls.principal(context)
-        if caller is not None and caller.identity is not None:
-            return caller.identity
-        if not self._has_peers:
-            raise Invalid("a store in a folder has no access rules: only its owner can open the folder")
-        if not self._has_tls:
-            raise Invalid("access rules need TLS, since callers have no identity without it: see `tallystick certs`")
-        raise unauthenticated("none", "the client certificate has no name that can be an identity")
+
+def _identity(context: Context) -> Identity:
+    caller = calls.principal(context)
+    if caller is None or caller.identity is None:
+        raise unauthenticated("none", "this call needs an identity")
+    return caller.identity

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from tallystick.errors import Invalid, NoLeader, Reason
@@ -67,13 +67,21 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
 
     Args:
         has_peers: False for the only node of a store in a folder, whose members cannot change.
+        recheck: `ReplicatedLog.recheck_newest`, since these changes are no commands that carry the position of rules.
     """
 
     def __init__(
-        self, control: MemberControl, describe: Described, headers: Headers, *, has_peers: bool = True
+        self,
+        control: MemberControl,
+        describe: Described,
+        headers: Headers,
+        *,
+        has_peers: bool = True,
+        recheck: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
         self._control = control
         self._has_peers = has_peers
+        self._recheck = recheck
         self._describe = describe
         self._headers = headers
 
@@ -114,6 +122,8 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
     ) -> cluster_pb2.TransferLeadershipResponse:
         to = _checked("to_node_id", read_node_id, request.to_node_id) if request.to_node_id else None
         try:
+            if self._recheck is not None:
+                await self._recheck(calls.timeout_s(context))
             leader_id = await self._control.transfer_leadership(to, calls.timeout_s(context))
         except NoLeader as error:  # tell the client which node to ask
             error.metadata.setdefault("leader_endpoint", self._headers.make().leader_endpoint)
@@ -126,6 +136,8 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
         if not self._has_peers:
             message = "a store in a folder has one node: make a cluster of it with `tallystick restore FOLDER`"
             raise Invalid(message, reason=Reason.INVALID_MEMBERS)
+        if self._recheck is not None:
+            await self._recheck(calls.timeout_s(context))
         members = await self._control.change_members(kind, member, calls.timeout_s(context))
         return cluster_pb2.MembersResponse(header=self._headers.make(), members=self._describe(members))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from tallystick.errors import Invalid, Reason, Unavailable
@@ -19,13 +19,22 @@ _RESULTS: Final = 8
 class MaintenanceServicer(maintenance_pb2_grpc.MaintenanceServiceServicer):
     """Implements `tallystick.v1.MaintenanceService`.
 
+    Args:
+        recheck: `ReplicatedLog.recheck_newest`.
+
     Attributes:
         compaction_id: id of the compaction for which the node stops, or "".
     """
 
-    def __init__(self, status: Callable[[], cluster_pb2.StatusResponse], headers: Headers) -> None:
+    def __init__(
+        self,
+        status: Callable[[], cluster_pb2.StatusResponse],
+        headers: Headers,
+        recheck: Callable[[float], Awaitable[None]],
+    ) -> None:
         self._status = status
         self._headers = headers
+        self._recheck = recheck
         self._stop: Callable[[], None] | None = None
         self._results: dict[str, CompactFilesResponse] = {}
         self.compaction_id = ""
@@ -41,9 +50,11 @@ class MaintenanceServicer(maintenance_pb2_grpc.MaintenanceServiceServicer):
             del self._results[next(iter(self._results))]
 
     @calls.unary
-    async def CompactFiles(self, request: CompactFilesRequest, _context: Context) -> CompactFilesResponse:  # noqa: N802
+    async def CompactFiles(self, request: CompactFilesRequest, context: Context) -> CompactFilesResponse:  # noqa: N802
         if not 0 < len(request.id) <= _ID_CHARS:
             raise Invalid(f"an id has 1 to {_ID_CHARS} characters", metadata={"field": "id"})
+        if request.start and not self.compaction_id and request.id not in self._results:
+            await self._recheck(calls.timeout_s(context))
         response = CompactFilesResponse(header=self._headers.make())
         if request.id in self._results:
             response.MergeFrom(self._results[request.id])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Final
 
@@ -9,7 +10,7 @@ from tallystick.errors import Invalid
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.permissions import Policy
-from tallystick_node.access.rules import Rules, parse_rules
+from tallystick_node.access.rules import Mode, Rules, parse_rules
 from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent, AccessResult, SetAccess
 from tallystick_node.encoding.access import with_key
@@ -17,8 +18,25 @@ from tallystick_node.encoding.commands import encode_command
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.access import SqlAccessTables
 
+log: Final = logging.getLogger(__name__)
+
 ACCESS_VERSION: Final = 3
 """Version of the cluster that reads `SetAccess`."""
+
+
+def report_missing_tls(active: ActiveRules) -> None:
+    """On a node without TLS: log an error now and after each change, if the rules are enforced."""
+
+    def report() -> None:
+        if active.rules.mode is Mode.ENFORCE:
+            log.error(
+                "this node serves nobody: access rules are enforced, and without TLS no caller has an identity. "
+                "Start it with tls_ca, tls_cert and tls_key",
+                extra={"event": "access_without_tls"},
+            )
+
+    report()
+    active.subscribe(report)
 
 
 class AccessService:
@@ -30,14 +48,14 @@ class AccessService:
 
     def __init__(
         self,
-        log: ReplicatedLog,
+        replicated: ReplicatedLog,
         stored: SqlAccessTables,
         active: ActiveRules,
         clock_ms: Callable[[], int],
         version: Callable[[], int],
     ) -> None:
         self.active: Final = active
-        self._log = log
+        self._log = replicated
         self._stored = stored
         self._clock_ms = clock_ms
         self._version = version

@@ -161,6 +161,15 @@ class ReplicatedLog:
         elif read_from.consistency is Consistency.SESSION:
             await self.reach(read_from.position, read_from.timeout_s)
 
+    async def recheck_newest(self, timeout_s: float) -> None:
+        """Check a client's call against all acknowledged access rules, before work that is no command of the log.
+
+        Raises:
+            Denied: they refuse it.
+            Unavailable: this node cannot catch up with them.
+        """
+        await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
+
     async def wait_begun(self, timeout_s: float) -> None:
         """Wait until this node has applied its first entry, and so knows which commands every member reads.
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from tallystick.errors import Invalid, Overloaded, Reason, Refused, Unavailable, Undecided
+from tallystick.errors import Denied, Invalid, Overloaded, Reason, Refused, Unavailable, Undecided
 from tallystick.v1 import state_pb2
 from tallystick_node.core import schemas
 from tallystick_node.core.agent_deletions import DeleteAgents
@@ -95,7 +95,7 @@ class SchemaChecks:
             for (_, target), run in groupby(asked, self._runs_together):
                 async with self._turn([target] if target is not None else [], deadline):
                     await self._decide_run(list(run), done, deadline)
-        except Unavailable as error:
+        except (Unavailable, Denied) as error:
             if done:
                 raise Undecided(
                     f"{len(done)} of {len(asked)} mutations were committed, then: {error.message}"

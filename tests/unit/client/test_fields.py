@@ -18,6 +18,7 @@ from tallystick._model.causality import Observed, ObservedLog, observed_message
 from tallystick._model.fields import CONVERTERS, Converter, Fields, types_of
 from tallystick.v1.state_pb2 import AgentDeleted, CheckpointInfo
 from tallystick_node.api import watch_events
+from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.context_types import WriterIdsEvent
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
@@ -114,6 +115,7 @@ def test_each_event_that_is_watched_has_a_message():
     unwatched = {
         MutationEvent,
         WriterIdsEvent,
+        AccessEvent,
         PayloadEvent,
         PayloadsCollectedEvent,
     }  # a mutation depends on the client

@@ -3,7 +3,8 @@
 Commands, which pass through their encoding: `append AGENT [COUNT]`; `checkpoint AGENT NAME`; `pin AGENT NAME`;
 `fork AGENT BRANCH`; `lease AGENT`; `archive NAME` sets the policy; `delete AGENT|AGENT?|PREFIX*|+AGENT ...`, where `?`
 allows a missing agent and `+` appends; `uncheckpoint AGENT NAME ...`; `compact AGENT SEQ [archive=NAME]`;
-`copy AGENT NAME`. Options: `key=K`, `seq=N`, `epoch=E`, `branch=B`, `missing=ok`. `show AGENT` prints a log.
+`copy AGENT NAME`; `access DOCUMENT EXPECTED`. Options: `key=K`, `seq=N`, `epoch=E`, `branch=B`, `missing=ok`, and
+`rules=POSITION`, against which it was checked. `show AGENT` prints a log.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tallystick import NotFound
+from tallystick_node.core.access import Checked, OlderRules, SetAccess
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.branches import Fork
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
@@ -24,6 +26,7 @@ from tallystick_node.core.leases import AcquireLease
 from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Operation, OperationKind, Refusal
+from tallystick_node.encoding import access
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.receipts import with_key
 from tallystick_node.storage.state.database import Database
@@ -60,8 +63,11 @@ def run_line(database, verb, *all_words):
     words = [word for word in all_words if "=" not in word]
     if verb == "show":
         return show(database, target(words[0], options.get("branch", "main")))
-    (command,) = decode_commands(encode_command(command_of(database, verb, words, options)))
+    asked = command_of(database, verb, words, options)
+    (command,) = decode_commands(encode_command(Checked(asked, int(options["rules"])) if "rules" in options else asked))
     ((outcome, events),) = apply_each(database, command)
+    if isinstance(outcome, OlderRules):
+        return f"older than the rules at {outcome.position}, {len(events)} events"
     if isinstance(outcome, Refusal):
         return f"{outcome.reason}: {outcome.message}"
     told = [f"{type(each).__name__.removesuffix('Event')} {getattr(each, 'target', '--')[1]}" for each in events]
@@ -87,6 +93,7 @@ def command_of(database, verb, words, options):
             DeleteCheckpoints(START_MS, of, tuple(rest), "missing" in options, None, seq, epoch), key
         ),
         "compact": lambda: compaction(database, of, int(rest[0]), options.get("archive", "")),
+        "access": lambda: access.with_key(SetAccess(START_MS, first.encode(), int(rest[0])), key),
         "copy": lambda: with_key(CopyAgent(START_MS, of, rest[0], expected_seq=seq), key),
     }
     return makers[verb]()

@@ -40,6 +40,7 @@ DIGESTS = {
     "PayloadEvent": "d47f982acc5a04759d48d2bf18fe6c179f51c6eca377a9e2edd3f3e2097f58ff",
     "PayloadsCollectedEvent": "916a4822c66f95278963c4b7214fee520ea15ef07490f17c4c59e92a33f61d45",
     "RetentionEvent": "b0a7a1789b3aaf1661fbb401ae61b7cb2db1b380754278e01dafc775fdc69234",
+    "AccessEvent": "a73e159f0fe130b7f9dd0c2826bf9908e90b6121550b79a02f9ec001d7013db1",
     "SchemaEvent": "1b5648ea86b58668b107a7bd39ac4d09e8d46335bce6ff0ab08bcfb4f0d37e98",
 }
 """The digest after one event of each kind, as `make` makes it: it never changes, or nodes of two versions differ."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick.errors import Overloaded, Reason, Refused, Undecided
+from tallystick.errors import Denied, Overloaded, Reason, Refused, Undecided
 from tallystick.v1 import state_pb2
 from tallystick_node.core.logs import Append, AppendResult
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
@@ -170,6 +170,19 @@ async def test_what_was_decided_before_it_gave_up_is_not_denied(place: Place) ->
     place.access.between = lambda: apply_each(place.database, place.other(1)) if next(writes) else None
     with pytest.raises(Undecided):
         await place.decide(incremented(1, agent="free"), incremented(1))
+
+
+async def test_appends_before_a_refusal_by_new_access_rules_are_not_reported_as_refused(place: Place) -> None:
+    def revoke_after_the_first() -> None:
+        if place.access.proposed > 1:
+            raise Denied("no longer")
+
+    apply_each(place.database, place.register(Subject(SubjectKind.STATE, "a"), ANYTHING))
+    place.access.between = revoke_after_the_first
+    with pytest.raises(Undecided, match="1 of 2"):
+        await place.decide(incremented(1, agent="free"), incremented(1))
+    with pytest.raises(Denied):
+        await place.decide(incremented(1))
 
 
 async def test_who_waits_for_another_s_turn_does_so_until_its_deadline(place: Place) -> None:

@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
+from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BASE_BYTES
@@ -173,6 +174,7 @@ class EpochCompaction:
 
 async def undo_seal(decided: ContextRegistry, sealed: ContextRecord, actor: str) -> None:
     """Make a document writable again in its old epoch. If no majority answers, `StaleSealTask` does it later."""
+    caller = RECHECK.set(None)  # also if the compaction ends because its caller has lost the right to it
     try:
         await decided.start_epoch(sealed.guid, sealed.epoch + 1, sealed.seal, b"", actor=actor, timeout_s=_DECIDE_S)
     except Conflict:
@@ -180,6 +182,8 @@ async def undo_seal(decided: ContextRegistry, sealed: ContextRecord, actor: str)
     except TallystickError as error:
         extra = {"event": "context_seal_stays", "guid": sealed.guid.hex(), "why": error.reason.value}
         log.warning("could not make a context writable again", extra=extra)
+    finally:
+        RECHECK.reset(caller)
 
 
 class StaleSealTask:
