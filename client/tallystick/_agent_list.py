@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Final
 
 from tallystick._model import convert
@@ -23,6 +24,17 @@ async def list_agents(
 
     Those that hold questions are left out, unless the prefix is theirs.
     """
+    async with aclosing(agent_pages(calls, namespace, prefix, consistency, timeout_s, after)) as pages:
+        async for page in pages:
+            for message in page.agents:
+                if is_listed(message.agent.agent, prefix):
+                    yield convert.agent_info(message)
+
+
+async def agent_pages(
+    calls: Calls, namespace: str, prefix: str, consistency: Consistency, timeout_s: float | None, after: str = ""
+) -> AsyncGenerator[state_pb2.ListAgentsResponse, None]:
+    """Yield the pages of `list_agents` as the nodes send them."""
     check_text(prefix=prefix, after=after)
     request = state_pb2.ListAgentsRequest(namespace=namespace, prefix=prefix, after=after, limit=_PAGE)
     while True:
@@ -30,9 +42,7 @@ async def list_agents(
         page = await calls.read(
             lambda node: node.state.ListAgents, request, consistency=consistency, timeout_s=timeout_s
         )
-        for message in page.agents:
-            if is_listed(message.agent.agent, prefix):
-                yield convert.agent_info(message)
+        yield page
         if not (page.more and page.agents):
             return
         request.after = page.agents[-1].agent.agent

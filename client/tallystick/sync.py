@@ -560,7 +560,8 @@ class SyncClient:
     ) -> SyncIterator[Event]:
         """Yield committed events, each once and in order. If a node fails, the watch resumes at another one.
 
-        Events of an agent come from all of its branches; each event names its branch.
+        Events of an agent come from all of its branches; each event names its branch. Under access rules, those of
+        agents and contexts that this client may not read are left out.
 
         Args:
             agent: only this agent. Not together with `prefix`.

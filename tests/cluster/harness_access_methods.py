@@ -20,11 +20,12 @@ IN_CLUSTER = ("status", "operate", "backup")
 
 
 class Want(NamedTuple):
-    """A right, the least grant of it, and grants that nearly cover the same."""
+    """A right, the least grant of it, grants that nearly cover the same, and another right that is enough."""
 
     right: str
     least: dict
     near: tuple[dict, ...] = ()
+    instead: str = ""
 
     def grant(self, to: str) -> dict:
         return grant(to, self.right, **self.least)
@@ -32,7 +33,7 @@ class Want(NamedTuple):
     def all_but(self, to: str) -> Iterator[dict]:
         """Each other right to everything, and this one to other objects."""
         implying = (self.right, "operate") if self.right == "status" else (self.right,)
-        yield grant(to, [right for right in IN_NAMESPACES if right != self.right], "*")
+        yield grant(to, [right for right in IN_NAMESPACES if right not in (self.right, self.instead)], "*")
         yield grant(to, [right for right in IN_CLUSTER if right not in implying])
         yield from (grant(to, self.right, **near) for near in self.near)
 
@@ -122,7 +123,8 @@ CONDITION = {"agent": ref("two"), "expected_seq": 0}
 CASES: list[Case] = [
     # Agents
     *_cases("Read ListMutations GetCheckpoint ListCheckpoints FindCheckpoints", ONE, named("read", "one")),
-    *_cases("GetStep ListSteps DescribeLease ListBranches FindMergeBase", ONE, named("read", "one")),
+    *_cases("GetStep ListSteps ListBranches FindMergeBase", ONE, named("read", "one")),
+    *_cases("DescribeLease", ONE, named("read", "one")._replace(instead="write")),
     *_cases("ReadStates", {**ONE, "points": [{}]}, named("read", "one")),
     *_cases("Append AppendStream", append("one"), named("write", "one")),
     *_cases("Append", append("one", checkpoint={"agent": ref("two")}), named("write", "one"), variant="checkpoint"),
@@ -147,9 +149,10 @@ CASES: list[Case] = [
     *_cases("Changed", IN, anything("read"), variant="of nothing"),
     *_cases("Compare", {"a": ONE, "b": {"agent": ref("two", OTHER)}}, whole("read"), whole("read", OTHER)),
     # Listings
-    *_cases("ListAgents ListStates ListLeases", TEAM, filtered()),
+    *_cases("ListAgents", TEAM, filtered()._replace(instead="answer")),
+    *_cases("ListStates ListLeases", TEAM, filtered()),
     *_cases("ListContexts", TEAM, filtered("contexts")),
-    *_cases("ListNamespaces", {}, everywhere("read")),
+    *_cases("ListNamespaces", {}),
     *_cases("Watch", {**WATCH, "agent": "one"}, named("read", "one"), variant="agent"),
     *_cases("Watch", {**WATCH, "agent_prefix": "team/"}, filtered(), variant="prefix"),
     *_cases("Watch", WATCH, whole("read")._replace(near=_elsewhere(NAMESPACE)), variant="namespace"),

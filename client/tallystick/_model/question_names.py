@@ -9,6 +9,7 @@ import orjson
 
 from tallystick._model.json import check_text
 from tallystick._model.listings import QUESTIONS
+from tallystick._model.owned_names import owned
 
 _DIGEST_CHARS: Final = 16
 
@@ -18,4 +19,4 @@ def prefix_of_questions(agent: str | None) -> str:
     check_text(agent=agent)
     if agent is None:
         return QUESTIONS
-    return f"{QUESTIONS}{hashlib.sha256(orjson.dumps(agent)).hexdigest()[:_DIGEST_CHARS]}/"
+    return owned(f"{QUESTIONS}{hashlib.sha256(orjson.dumps(agent)).hexdigest()[:_DIGEST_CHARS]}/", agent)

@@ -10,6 +10,7 @@ from tallystick._model import convert
 from tallystick._model.causality import Observed
 from tallystick._model.json import ObjectLike, check_text, encode, to_unix_ms
 from tallystick._model.log import MAIN, Checkpoint, Consistency, DecidedMutation, Snapshot, StateDigest
+from tallystick._model.owned_names import owner_of
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.paged_read import PagedRead
 from tallystick.agents.checkpoint_search import CheckpointSearch, conditions
@@ -33,7 +34,9 @@ class LogReader:
     ) -> None:
         check_text(namespace=namespace, agent=name, branch=branch)
         self._calls = calls
-        self._ref = common_pb2.AgentRef(namespace=namespace, agent=name, branch=branch if branch != MAIN else "")
+        self._ref = common_pb2.AgentRef(
+            namespace=namespace, agent=name, branch=branch if branch != MAIN else "", owner=owner_of(name)
+        )
         self._name, self._branch = self._ref.agent, self._ref.branch or MAIN
         self._consistency = consistency
         self._seen_state = b"{}"

@@ -294,7 +294,8 @@ class Lease:
         )
         if not convert.lease_info(found.lease).is_held:
             return
-        request = state_pb2.WatchRequest(namespace=self._ref.namespace, agent=self._ref.agent)
+        owner = self._ref.owner if self._ref.HasField("owner") else None
+        request = state_pb2.WatchRequest(namespace=self._ref.namespace, agent=self._ref.agent, owner=owner)
         after = convert.revision(found.header.revision)
         with suppress(Compacted):  # check the lease again
             async with aclosing(watch(self._calls, request, after, None)) as events:

@@ -47,10 +47,11 @@ class PauseLeases:
 
     def __init__(self, calls: Calls, ref: common_pb2.AgentRef, actor: str) -> None:
         prefix = f"{PAUSES}{digest_of([ref.agent, ref.branch or MAIN])}"
+        owner = common_pb2.Owner(agent=ref.agent, branch=ref.branch)
         self.calls: Final = calls
         self.log: Final = ref
-        self.asked: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=f"{prefix}/asked")
-        self.granted: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=f"{prefix}/granted")
+        self.asked: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=f"{prefix}/asked", owner=owner)
+        self.granted: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=f"{prefix}/granted", owner=owner)
         self._actor = actor
 
     def lease(self, ref: common_pb2.AgentRef, fence: WriteEpoch, *, holder: str = "", wait_s: float = 0.0) -> Lease:

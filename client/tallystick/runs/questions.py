@@ -14,11 +14,12 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
 from tallystick import ops
-from tallystick._agent_list import list_agents
+from tallystick._agent_list import agent_pages
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, encode
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
+from tallystick._model.owned_names import owned, owner_of
 from tallystick._model.question_names import prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._watch import current_revision, watch
@@ -90,11 +91,12 @@ class Questions:
             TimeoutError: there is none yet.
             NotFound: the question was withdrawn.
         """
-        log = self._agent(question_log(agent, question_id))
+        name = question_log(agent, question_id)
+        log = self._agent(name)
         state, revision = await self._state(log, question_id)
         async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
             while _ANSWER not in state:
-                await self._next_event(log.name, revision)
+                await self._next_event(name, revision)
                 state, revision = await self._state(log, question_id)
         return state[_ANSWER]
 
@@ -108,8 +110,8 @@ class Questions:
             )
         if not names:
             raise _not_found(question_id)
-        log = self._agent(names[0])
-        question, is_answered = await self._read(log, question_id)
+        question, is_answered = await self._read(self._agent(names[0]), question_id)
+        log = self._agent(owned(names[0], question.agent))
         value = check_answer(question, answer)
         if not is_answered:
             with suppress(Conflict):
@@ -168,12 +170,13 @@ class Questions:
         return count
 
     async def _names(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[str, None]:
-        listed = list_agents(
+        listed = agent_pages(
             self._calls, self._namespace, prefix_of_questions(agent), Consistency.LINEARIZABLE, timeout_s
         )
-        async with aclosing(listed) as agents:
-            async for info in agents:
-                yield info.name
+        async with aclosing(listed) as pages:
+            async for page in pages:
+                for info in page.agents:
+                    yield owned(info.agent.agent, agent or info.agent.owner.agent)
 
     async def _read(self, log: Agent, question_id: str) -> tuple[Question, bool]:
         """Return a question, and whether it is answered."""
@@ -191,7 +194,7 @@ class Questions:
         return snapshot.state if isinstance(snapshot.state, dict) else {}, snapshot.revision
 
     async def _next_event(self, log: str, after: Revision) -> None:
-        request = state_pb2.WatchRequest(namespace=self._namespace, agent=log)
+        request = state_pb2.WatchRequest(namespace=self._namespace, agent=log, owner=owner_of(log))
         with suppress(Compacted):
             async with aclosing(watch(self._calls, request, after, None)) as events:
                 await anext(events)
@@ -205,7 +208,7 @@ def _asked(event: MutationEvent) -> Question | None:
 
 def question_log(agent: str, question_id: str) -> str:
     """Return the name of a question's log. Deleting it ends the question."""
-    return prefix_of_questions(agent) + question_id
+    return owned(prefix_of_questions(agent) + question_id, agent)
 
 
 def asking(question: Question) -> Operation:

@@ -9,6 +9,7 @@ from typing import Final
 from tallystick._agent_list import list_agents
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
+from tallystick._model.owned_names import owner_of
 from tallystick._model.question_names import prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
@@ -49,7 +50,7 @@ async def forget_deleted(
     with suppress(TallystickError):  # the deletion has succeeded
         for prefix in await _with_questions(calls, namespace, prefixes, timeout_s):
             request = team_pb2.DeleteTeamRequest(
-                namespace=namespace, prefix=prefix, idempotency_key=calls.key(None), actor=actor
+                namespace=namespace, prefix=prefix, idempotency_key=calls.key(None), actor=actor, owner=owner_of(prefix)
             )
             await delete_team(calls, request, timeout_s)
 
@@ -61,5 +62,5 @@ async def _with_questions(calls: Calls, namespace: str, prefixes: set[str], time
         async with aclosing(list_agents(calls, namespace, listed, Consistency.LINEARIZABLE, timeout_s)) as questions:
             async for question in questions:
                 digest = question.name.removeprefix(QUESTIONS).partition("/")[0]
-                found |= prefixes & {f"{QUESTIONS}{digest}/"}
-    return sorted(found)
+                found.add(f"{QUESTIONS}{digest}/")
+    return sorted(prefix for prefix in prefixes if prefix in found)

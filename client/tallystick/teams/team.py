@@ -16,6 +16,7 @@ from tallystick._model.events import ForkedEvent
 from tallystick._model.json import ObjectLike, check_text, encode
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import MAIN, Consistency, Mutation, Operation, OperationKind, Revision, SeqRange
+from tallystick._model.owned_names import owner_of
 from tallystick._rpc.calls import Calls
 from tallystick.branches import fork_team
 from tallystick.errors import Invalid, NotFound, Reason
@@ -284,6 +285,7 @@ class Team:
             namespace=self._namespace,
             prefix=self._prefix,
             all_agents=all_agents,
+            owner=owner_of(self._prefix),
             idempotency_key=self._calls.key(idempotency_key),
             actor=self._actor,
         )

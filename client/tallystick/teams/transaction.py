@@ -12,6 +12,7 @@ from typing import Protocol, Self
 from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text
 from tallystick._model.log import MAIN, Mutation, Operation
+from tallystick._model.owned_names import owner_of
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick.causality.read_tracker import REQUEST_BYTES, NewReads
@@ -91,7 +92,11 @@ class TransactionPart:
         if self._missing_ok is None:
             return None
         return team_pb2.AgentDeletion(
-            agent=self._ref.agent, expected_seq=self._expected_seq, epoch=self._epoch, missing_ok=self._missing_ok
+            agent=self._ref.agent,
+            expected_seq=self._expected_seq,
+            epoch=self._epoch,
+            missing_ok=self._missing_ok,
+            owner=self._ref.owner if self._ref.HasField("owner") else None,
         )
 
     @property
@@ -202,7 +207,7 @@ class TeamTransaction:
         else:
             name, branch, epoch = agent.name, agent.branch, agent.epoch
             self._agents.append(agent)
-        ref = common_pb2.AgentRef(namespace=self._request.namespace, agent=name, branch=branch)
+        ref = common_pb2.AgentRef(namespace=self._request.namespace, agent=name, branch=branch, owner=owner_of(name))
         part = self._parts.setdefault((name, branch), TransactionPart(ref))
         part.expect(expected_seq, epoch)
         return part
@@ -293,8 +298,9 @@ class TeamTransaction:
         if not (deletions or self._prefixes):
             return await calls.write(lambda node: node.teams.Transact, self._request, key=key, timeout_s=timeout_s), ()
         # A method of its own: an older node would ignore new fields, and append without deleting.
+        prefixes = sorted(self._prefixes)
         request = team_pb2.TransactAndDeleteRequest(
-            transaction=self._request, agents=deletions, prefixes=sorted(self._prefixes)
+            transaction=self._request, agents=deletions, prefixes=prefixes, owners=filter(None, map(owner_of, prefixes))
         )
         with needs_upgraded_nodes("deleting agents in a transaction"):
             answer = await calls.write(lambda node: node.teams.TransactAndDelete, request, key=key, timeout_s=timeout_s)

@@ -58,24 +58,57 @@ class AgentRef(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     AGENT_FIELD_NUMBER: _builtins.int
     BRANCH_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent: _builtins.str
     branch: _builtins.str
     """empty means "main" """
+    @_builtins.property
+    def owner(self) -> Global___Owner:
+        """only with the name of a question or a pause"""
+
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         agent: _builtins.str = ...,
         branch: _builtins.str = ...,
+        owner: Global___Owner | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch", b"branch", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch", b"branch", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AgentRef: _TypeAlias = AgentRef  # noqa: Y015
+
+@_typing.final
+class Owner(_message.Message):
+    """The agent to which a name below `tallystick.questions/` or `tallystick.pauses/` belongs. The name has a digest of it,
+    and access rules give the rights to this agent. It is not stored, and is ignored unless it matches the digest.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    BRANCH_FIELD_NUMBER: _builtins.int
+    agent: _builtins.str
+    branch: _builtins.str
+    """pauses only; empty means "main" """
+    def __init__(
+        self,
+        *,
+        agent: _builtins.str = ...,
+        branch: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "branch", b"branch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Owner: _TypeAlias = Owner  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):

@@ -911,12 +911,17 @@ class WatchRequest(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     AGENT_PREFIX_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent: _builtins.str
     agent_prefix: _builtins.str
     @_builtins.property
     def after(self) -> _common_pb2.Revision:
         """Start after this revision. Absent: only new events."""
+
+    @_builtins.property
+    def owner(self) -> _common_pb2.Owner:
+        """of `agent`"""
 
     def __init__(
         self,
@@ -925,10 +930,11 @@ class WatchRequest(_message.Message):
         agent: _builtins.str = ...,
         agent_prefix: _builtins.str = ...,
         after: _common_pb2.Revision | None = ...,
+        owner: _common_pb2.Owner | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
     _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015

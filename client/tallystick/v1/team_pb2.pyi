@@ -175,12 +175,17 @@ class AgentDeletion(_message.Message):
     EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     MISSING_OK_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     agent: _builtins.str
     expected_seq: _builtins.int
     epoch: _builtins.int
     """as in AppendRequest"""
     missing_ok: _builtins.bool
     """an agent that does not exist is no error"""
+    @_builtins.property
+    def owner(self) -> _common_pb2.Owner:
+        """of `agent`"""
+
     def __init__(
         self,
         *,
@@ -188,10 +193,11 @@ class AgentDeletion(_message.Message):
         expected_seq: _builtins.int | None = ...,
         epoch: _builtins.int = ...,
         missing_ok: _builtins.bool = ...,
+        owner: _common_pb2.Owner | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "epoch", b"epoch", "expected_seq", b"expected_seq", "missing_ok", b"missing_ok"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "epoch", b"epoch", "expected_seq", b"expected_seq", "missing_ok", b"missing_ok", "owner", b"owner"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
@@ -206,6 +212,7 @@ class TransactAndDeleteRequest(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     AGENTS_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def transaction(self) -> Global___TransactRequest:
         """It may have no parts, or only parts without mutations. No part may append to an agent that is deleted. Retries are
@@ -218,16 +225,21 @@ class TransactAndDeleteRequest(_message.Message):
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """at most 100, none empty. Together with `agents`, at most 1000 agents are deleted"""
 
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Owner]:
+        """of `prefixes`, in any order"""
+
     def __init__(
         self,
         *,
         transaction: Global___TransactRequest | None = ...,
         agents: _abc.Iterable[Global___AgentDeletion] | None = ...,
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        owners: _abc.Iterable[_common_pb2.Owner] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "owners", b"owners", "prefixes", b"prefixes", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -275,6 +287,7 @@ class DeleteTeamRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     """agent name prefix; may be empty only with `all_agents`"""
@@ -284,6 +297,10 @@ class DeleteTeamRequest(_message.Message):
     idempotency_key: _builtins.str
     """may be the same for all values of `after`"""
     actor: _builtins.str
+    @_builtins.property
+    def owner(self) -> _common_pb2.Owner:
+        """of `prefix`"""
+
     def __init__(
         self,
         *,
@@ -293,10 +310,11 @@ class DeleteTeamRequest(_message.Message):
         after: _builtins.str = ...,
         idempotency_key: _builtins.str = ...,
         actor: _builtins.str = ...,
+        owner: _common_pb2.Owner | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "all_agents", b"all_agents", "idempotency_key", b"idempotency_key", "namespace", b"namespace", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "all_agents", b"all_agents", "idempotency_key", b"idempotency_key", "namespace", b"namespace", "owner", b"owner", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import TypeVar
 
 from tallystick.errors import Invalid, TallystickError
@@ -223,7 +224,10 @@ class ContextRegistryMethods:
         self, request: context_pb2.ListContextsRequest, context: Context
     ) -> context_pb2.ListContextsResponse:
         how = read_options(request.options, context)
-        page = await self._contexts.contexts(request.namespace, request.prefix, request.after, request.limit, how)
+        rights = partial(calls.permissions, context)
+        page = await self._contexts.contexts(
+            request.namespace, request.prefix, request.after, request.limit, how, rights
+        )
         listed = [messages.context_info(record) for record in page.items]
         return context_pb2.ListContextsResponse(header=self._headers.make(), contexts=listed, more=page.more)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from tallystick.errors import Refused
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
 from tallystick_node.api import calls, messages
@@ -80,7 +82,8 @@ class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
     ) -> lease_pb2.ListLeasesResponse:
         after = messages.target(request.after) if request.HasField("after") else None
         how = read_options(request.options, context)
-        page = await self._leases.leases(request.namespace, request.prefix, after, request.limit, how)
+        rights = partial(calls.permissions, context)
+        page = await self._leases.leases(request.namespace, request.prefix, after, request.limit, how, rights)
         listed = [messages.lease(record) for record in page.items]
         return lease_pb2.ListLeasesResponse(header=self._headers.make(), leases=listed, more=page.more)
 

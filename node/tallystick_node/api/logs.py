@@ -10,9 +10,11 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Hashable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from tallystick._model.fields import Fields
+from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Refused, TallystickError
 from tallystick.v1 import common_pb2, state_pb2, state_pb2_grpc
 from tallystick_node.api import calls, event_versions, messages, watch_events
@@ -257,7 +259,9 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         )
         after = position_of(request.after) if request.HasField("after") else None
         version = event_versions.version_read(context)
-        async for batch in self._store.watch(watched, after, calls.timeout_s(context)):
+        async for batch in self._store.watch(
+            watched, after, calls.timeout_s(context), partial(calls.permissions, context)
+        ):
             events = watch_events.event_messages(batch.events, version)
             yield state_pb2.WatchResponse(events=events, cursor=messages.revision(batch.cursor))
 
@@ -266,7 +270,8 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         self, request: state_pb2.ListAgentsRequest, context: Context
     ) -> state_pb2.ListAgentsResponse:
         how = read_options(request.options, context)
-        page = await self._store.agents(request.namespace, request.prefix, request.after, request.limit, how)
+        rights = partial(calls.permissions, context)
+        page = await self._store.agents(request.namespace, request.prefix, request.after, request.limit, how, rights)
         listed = [
             messages.agent(
                 log,
@@ -276,13 +281,18 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
             )
             for log in page.items
         ]
+        if request.prefix.startswith(QUESTIONS):  # so that the client can name the owner when it reads them
+            for info, log in zip(listed, page.items, strict=True):
+                if asker := self._store.asker(log):
+                    info.agent.owner.agent = asker
         return state_pb2.ListAgentsResponse(header=self._headers.make(), agents=listed, more=page.more)
 
     @calls.unary
     async def ListNamespaces(  # noqa: N802
         self, request: state_pb2.ListNamespacesRequest, context: Context
     ) -> state_pb2.ListNamespacesResponse:
-        page = await self._store.namespaces(request.after, request.limit, read_options(request.options, context))
+        how = read_options(request.options, context)
+        page = await self._store.namespaces(request.after, request.limit, how, partial(calls.permissions, context))
         return state_pb2.ListNamespacesResponse(header=self._headers.make(), namespaces=page.items, more=page.more)
 
     @calls.unary

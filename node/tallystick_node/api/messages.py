@@ -37,7 +37,7 @@ def schema_subject(subject: Subject) -> schema_pb2.SchemaSubject:
     return schema_pb2.SchemaSubject(state_prefix=subject.name)
 
 
-agent_ref: Final = Fields()(Target, common_pb2.AgentRef)
+agent_ref: Final = Fields()(Target, common_pb2.AgentRef, omit=("owner",))
 fields: Final = Fields(
     agent=("target", agent_ref),
     revision=("position", revision),

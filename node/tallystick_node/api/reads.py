@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from tallystick._rpc.selection import CheckpointFilter, Selection
 from tallystick.errors import TallystickError
@@ -70,7 +71,12 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
         selection = Selection(request.selection)
         await self._reads.ready(read_options(request.options, context))
         found, next_after = await self._reads.newest_states(
-            request.namespace, request.prefix, request.after, request.limit, selection
+            request.namespace,
+            request.prefix,
+            request.after,
+            request.limit,
+            selection,
+            partial(calls.permissions, context),
         )
         response = reads_pb2.ListStatesResponse(header=self._headers.make(), next_after=next_after)
         for selected in found:

@@ -166,7 +166,7 @@ _transacted: Final = messages.fields(AppendResult, team_pb2.TransactedPart, omit
 _transaction: Final = messages.fields(
     TransactionResult, team_pb2.TransactResponse, given=("header",), parts=_transacted
 )
-_deletion: Final = messages.fields(team_pb2.AgentDeletion, NamedDeletion, agent="agent")
+_deletion: Final = messages.fields(team_pb2.AgentDeletion, NamedDeletion, agent="agent", omit=("owner",))
 _record: Final = messages.fields(
     TeamCheckpointRecord,
     team_pb2.TeamCheckpointInfo,

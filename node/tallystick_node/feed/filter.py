@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -32,6 +32,9 @@ _EVENT_OVERHEAD_BYTES: Final = 256  # estimated size of names, hashes and number
 class EventFilter:
     """Selects the events of one agent, of agents with a name prefix, or of an entire namespace.
 
+    Attributes:
+        visible: is asked for each batch, and returns a further test of the events that match, or None.
+
     Raises:
         Invalid: agent and prefix are both given.
     """
@@ -39,6 +42,7 @@ class EventFilter:
     namespace: str
     agent: str | None = None
     prefix: str | None = None
+    visible: Callable[[], Callable[[Event], bool] | None] | None = None
 
     def __post_init__(self) -> None:
         if self.agent is not None and self.prefix is not None:
@@ -80,10 +84,11 @@ def select_events(events: Iterable[Event], wanted: EventFilter, cursor: int) -> 
     """Return the matching events among the first of these, with the cursor after the last checked one."""
     taken: list[Event] = []
     left_bytes = BATCH_BYTES
+    is_visible = None if wanted.visible is None else wanted.visible()
     for looked_at, event in enumerate(events):
         if looked_at >= SCAN_EVENTS:
             break
-        if wanted.matches(event):
+        if wanted.matches(event) and (is_visible is None or is_visible(event)):
             left_bytes -= counted_bytes(event)
             if taken and (left_bytes < 0 or len(taken) >= BATCH_EVENTS):
                 break

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from tallystick.errors import Invalid, Reason, Refused
@@ -12,7 +13,9 @@ from tallystick_node.core.names import check_name
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import batch_commands, encode_command
 from tallystick_node.encoding.fields import check_target
-from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome
+from tallystick_node.services import visible
+from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, unwrap_outcome
+from tallystick_node.services.visible import Rights, unrestricted, visible_page
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.leases import LeaseQueries
 
@@ -118,15 +121,21 @@ class LeaseService:
         return self.known(target)
 
     async def leases(
-        self, namespace: str, prefix: str, after: Target | None, limit: int, read_from: ReadOptions
+        self,
+        namespace: str,
+        prefix: str,
+        after: Target | None,
+        limit: int,
+        read_from: ReadOptions,
+        rights: Rights = unrestricted,
     ) -> Page[LeaseRecord]:
-        """Return a page of a namespace's leases, by agent and branch. Raises as `lease`."""
+        """Return a page of a namespace's leases that the caller may read, by agent and branch. Raises as `lease`."""
         check_name("namespace", namespace)
         if prefix:
             check_name("prefix", prefix)
         await self._access.ready(read_from)
-        items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.leases(namespace, prefix, after, items))
+        narrow, read = visible.agents(rights, namespace), partial(self._reads.leases, namespace, prefix, after)
+        return await visible_page(self._access, prefix, after.agent if after else "", limit, narrow, read)
 
     def known(self, target: Target) -> LeaseRecord | None:
         """Return the lease of a log as this node has applied it, or None if it was never acquired."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeVar
 
 from tallystick.errors import Refused
@@ -32,9 +33,11 @@ from tallystick_node.encoding.fields import check_target
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.feed.feed import Feed
 from tallystick_node.feed.filter import Batch, EventFilter
+from tallystick_node.services import visible
 from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import Asked, SchemaChecks
+from tallystick_node.services.visible import Rights, VisibleLogs, unrestricted, visible_page
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.queries import At, AtLastTurn, StateQueries, StateRead
@@ -103,6 +106,7 @@ class LogService:
         self._access = access
         self._checks = checks
         self._reads = reads
+        self._visible = VisibleLogs(reads)
         self._feed = feed
         self._clock_ms = clock_ms
         self._new_key = new_key
@@ -298,21 +302,28 @@ class LogService:
         return self._access.read_or_stop(lambda: self._reads.checkpoints(target, after_position, items))
 
     async def agents(
-        self, namespace: str, prefix: str, after: str, limit: int, read_from: ReadOptions
+        self, namespace: str, prefix: str, after: str, limit: int, read_from: ReadOptions, rights: Rights = unrestricted
     ) -> Page[LogRecord]:
-        """Return a page of a namespace's agents, by name. Raises as `read`."""
+        """Return a page of a namespace's agents that the caller may read, by name. Raises as `read`."""
         check_name("namespace", namespace)
         if prefix:
             check_name("prefix", prefix)
         await self._access.ready(read_from)
-        items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.agents(namespace, prefix, after, items))
+        narrow = self._visible.agents(rights, namespace, prefix)
+        read = partial(self._reads.agents, namespace, prefix, after)
+        return await visible_page(self._access, prefix, after, limit, narrow, read)
 
-    async def namespaces(self, after: str, limit: int, read_from: ReadOptions) -> Page[str]:
-        """Return a page of the namespaces that have agents or contexts, by name. Raises as `read`."""
+    def asker(self, log: LogRecord) -> str:
+        """Return the agent that a question of a filtered listing belongs to, else ""."""
+        return self._visible.known_asker(log.target.agent)
+
+    async def namespaces(
+        self, after: str, limit: int, read_from: ReadOptions, rights: Rights = unrestricted
+    ) -> Page[str]:
+        """Return a page of the namespaces that have agents or contexts, and a grant to read. Raises as `read`."""
         await self._access.ready(read_from)
-        items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.log_lists.namespaces(after, items))
+        read = partial(self._reads.log_lists.namespaces, after)
+        return await visible_page(self._access, "", after, limit, visible.namespaces(rights), read)
 
     def state_version(self, log: LogRecord) -> int:
         """Return the version of the schema that a log's newest state follows, or 0 if it has no schema."""
@@ -320,8 +331,12 @@ class LogService:
 
     # Watches
 
-    async def watch(self, watched: EventFilter, after: int | None, timeout_s: float) -> AsyncIterator[Batch]:
+    async def watch(
+        self, watched: EventFilter, after: int | None, timeout_s: float, rights: Rights = unrestricted
+    ) -> AsyncIterator[Batch]:
         """Yield the events committed after a global position (None: from now on), each once and in order.
+
+        A watch of several agents has the events that the caller may read when they are sent.
 
         Raises:
             Compacted: the position is older than the events that this node keeps, or newer than the cluster's history.
@@ -332,6 +347,9 @@ class LogService:
         for field, name in (("agent", watched.agent), ("agent_prefix", watched.prefix)):
             if name:
                 check_name(field, name)
+        if watched.agent is None:
+            shown = partial(self._visible.events, rights, watched.namespace, watched.prefix or "")
+            watched = replace(watched, visible=shown)
         if after is not None:
             await self._access.reach(after, timeout_s)
         async with contextlib.aclosing(self._feed.watch(watched, after)) as batches:

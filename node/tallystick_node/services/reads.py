@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
 
 from tallystick._rpc.selection import Selection
@@ -18,6 +19,7 @@ from tallystick_node.core.names import check_name
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.fields import check_target
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
+from tallystick_node.services.visible import Rights, VisibleLogs, unrestricted, visible_page
 from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.state.checkpoint_search import Found, Search
 from tallystick_node.storage.state.events import event_bytes
@@ -94,6 +96,7 @@ class ReadService:
     def __init__(self, access: ReplicatedLog, reads: StateQueries) -> None:
         self._access = access
         self._reads = reads
+        self._visible = VisibleLogs(reads)
 
     async def ready(self, read_from: ReadOptions) -> None:
         """Wait until this node can serve reads with these options.
@@ -131,7 +134,7 @@ class ReadService:
         return page.states
 
     async def newest_states(
-        self, namespace: str, prefix: str, after: str, limit: int, selection: Selection
+        self, namespace: str, prefix: str, after: str, limit: int, selection: Selection, rights: Rights = unrestricted
     ) -> tuple[list[Selected], str]:
         """Return a page of agents that have any of the paths, and the name to continue after; "" at the end.
 
@@ -143,13 +146,20 @@ class ReadService:
         if prefix:
             check_name("prefix", prefix)
         limit = page_items("limit", limit)
-        names = self._access.read_or_stop(lambda: self._reads.agent_names(namespace, prefix, after, limits.PAGE_ITEMS))
+        narrow = self._visible.agents(rights, namespace, prefix)
+        read = partial(self._reads.agent_names, namespace, prefix, after)
+        granted = rights()
+        names = await visible_page(self._access, prefix, after, limits.PAGE_ITEMS, narrow, read)
         with self._reads.replays.reader() as reader:
             page = _Page(reader)
             for number, name in enumerate(names.items):
                 if number and (len(page.states) == limit or not await page.may_continue(selection.path_count)):
                     return page.states, after
                 selected = await self._newest(reader, Target(namespace, name), selection)
+                if rights() is not granted:  # the state may be newer than the rules that chose its name
+                    if number:
+                        return page.states, after
+                    raise Unavailable("the access rules have changed during this read; retry", reason=Reason.BEHIND)
                 if selected is not None and not page.add(selected):
                     return page.states, after
                 after = name

@@ -4,12 +4,41 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 ItemT = TypeVar("ItemT")
 
 AFTER_ANY_NAME: Final = "\x7f"
 """Sorts after every character that a name may contain."""
+
+
+class NameRange(NamedTuple):
+    """The names from `first` up to, but without, `end`."""
+
+    first: str = ""
+    end: str = AFTER_ANY_NAME
+
+    @classmethod
+    def with_prefix(cls, prefix: str) -> NameRange:
+        """Return the names with a prefix."""
+        return cls(prefix, prefix + AFTER_ANY_NAME)
+
+    @classmethod
+    def of_name(cls, name: str) -> NameRange:
+        """Return the range that has only this name."""
+        return cls(name, name + "\x01")
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no name."""
+        return self.first >= self.end
+
+    def cut(self, first: str = "", end: str = AFTER_ANY_NAME) -> NameRange:
+        """Return its part within these bounds."""
+        return NameRange(max(self.first, first), min(self.end, end))
+
+
+ALL_NAMES: Final = NameRange()
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Denied
 from tallystick.v1 import state_pb2
 from tallystick_node.access.guard import Principal, Requirement
@@ -89,22 +90,23 @@ def _cluster(right: Right) -> Needs:
     return lambda _request: needs
 
 
+def _list_agents(request: Any) -> Sequence[Need]:
+    """With `answer`, a caller lists questions, and learns the current revision from an empty page."""
+    namespace = request.namespace
+    return (Need(READ, namespace, reach=Reach.ANY, instead=(Need(Right.ANSWER, namespace, reach=Reach.ANY),)),)
+
+
 def _watch(request: Any) -> Sequence[Need]:
-    match request.WhichOneof("filter"):
-        case "agent":
-            return (_agent_need(READ, request.namespace, request.agent, request),)
-        case "agent_prefix":
-            return (_agent_need(READ, request.namespace, request.agent_prefix, request, Reach.PREFIX),)
-        case _:
-            return _whole(READ)(request)
+    """A watch of several agents is filtered."""
+    if request.HasField("agent"):
+        return (_agent_need(READ, request.namespace, request.agent, request),)
+    return _list_agents(request) if request.agent_prefix.startswith(QUESTIONS) else _any(READ)(request)
 
 
-def _list_contexts(request: Any) -> Sequence[Need]:
-    return (Need(READ, request.namespace, request.prefix, Kind.CONTEXT, Reach.PREFIX),)
-
-
-def _list_namespaces(_request: Any) -> Sequence[Need]:
-    return (Need(READ, reach=Reach.NAMESPACE),)
+def _describe_lease(request: Any) -> Sequence[Need]:
+    """A pause needs it. A writer learns the same when it tries to acquire the lease."""
+    (reading,), (writing,) = _agent(READ)(request), _agent(WRITE)(request)
+    return (reading._replace(instead=(*reading.instead, writing)),)
 
 
 def _copy_agent(request: Any) -> Sequence[Need]:
@@ -200,11 +202,11 @@ RIGHTS: Final[Mapping[str, Row]] = {
         GetCheckpoint=_agent(READ),
         ListCheckpoints=_agent(READ),
         Watch=_watch,
-        ListAgents=_prefix(READ),
-        ListNamespaces=_list_namespaces,
+        ListAgents=_list_agents,
+        ListNamespaces=identity_only,
         DeleteAgent=_agent(DELETE),
     ),
-    **_rows("ReadService", ReadStates=_agent(READ), ListStates=_prefix(READ), FindCheckpoints=_agent(READ)),
+    **_rows("ReadService", ReadStates=_agent(READ), ListStates=_any(READ), FindCheckpoints=_agent(READ)),
     **_rows(
         "StepService",
         BeginStep=_agent(WRITE),
@@ -221,8 +223,8 @@ RIGHTS: Final[Mapping[str, Row]] = {
         RenewLease=_agent(WRITE),
         RenewLeases=_renew_leases,
         ReleaseLease=_agent(WRITE),
-        DescribeLease=_agent(READ),
-        ListLeases=_prefix(READ),
+        DescribeLease=_describe_lease,
+        ListLeases=_any(READ),
     ),
     **_rows(
         "BranchService",
@@ -249,7 +251,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
         "ContextService",
         CreateContext=_context(WRITE),
         DescribeContext=_context(READ),
-        ListContexts=_list_contexts,
+        ListContexts=_any(READ),
         DeleteContext=_context(DELETE),
         AllocateWriters=_any(WRITE),
         Sync=Row(_sync, later=_sync_later, trim=_without_new_roots),

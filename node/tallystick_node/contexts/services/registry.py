@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from tallystick.errors import Invalid, NotFound, Reason, Refused
@@ -41,7 +42,9 @@ from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.contexts import check_context_name
 from tallystick_node.encoding.fields import check_bytes, check_number
+from tallystick_node.services import visible
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items
+from tallystick_node.services.visible import Rights, unrestricted, visible_page
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.contexts import ContextQueries, Owner
 
@@ -213,15 +216,15 @@ class ContextRegistry:
         return self.info(namespace, name)
 
     async def contexts(
-        self, namespace: str, prefix: str, after: str, limit: int, read_from: ReadOptions
+        self, namespace: str, prefix: str, after: str, limit: int, read_from: ReadOptions, rights: Rights = unrestricted
     ) -> Page[ContextRecord]:
-        """Return a page of the contexts of a namespace, sorted by name. Raises as `describe`."""
+        """Return a page of the contexts of a namespace that the caller may read, by name. Raises as `describe`."""
         check_name("namespace", namespace)
         if prefix:
             check_name("prefix", prefix)
         await self._access.ready(read_from)
-        items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.contexts(namespace, prefix, after, items))
+        narrow, read = visible.contexts(rights, namespace), partial(self._reads.contexts, namespace, prefix, after)
+        return await visible_page(self._access, prefix, after, limit, narrow, read, lambda record: len(record.schema))
 
     async def versions(
         self, namespace: str, name: str, after: str, limit: int, read_from: ReadOptions

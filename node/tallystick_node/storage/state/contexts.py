@@ -15,7 +15,7 @@ from tallystick_node.core import limits
 from tallystick_node.core.context_types import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.pages import AFTER_ANY_NAME, Page, take_page
+from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page, take_page
 from tallystick_node.storage.sqlite import Row, SqliteConnection
 from tallystick_node.storage.state.rows.contexts import (
     CONTEXT_SELECT,
@@ -166,11 +166,13 @@ class ContextQueries:
         """Return the context with that name, or None."""
         return self._tables.named(namespace, name)
 
-    def contexts(self, namespace: str, prefix: str, after: str, limit: int) -> Page[ContextRecord]:
+    def contexts(
+        self, namespace: str, prefix: str, after: str, limit: int, within: NameRange = ALL_NAMES
+    ) -> Page[ContextRecord]:
         """Return the contexts of a namespace whose names start with `prefix` and sort after `after`, by name."""
         rows = self._sql.each(
             f"{CONTEXT_SELECT} WHERE namespace = ? AND name >= ? AND name < ? AND name > ? ORDER BY name LIMIT ?",
-            (namespace, prefix, prefix + AFTER_ANY_NAME, after, limit + 1),
+            (namespace, *within.cut(*NameRange.with_prefix(prefix)), after, limit + 1),
         )
         page = self._contexts(rows, limit)
         self._check_order([after, *(record.name for record in page.items)])

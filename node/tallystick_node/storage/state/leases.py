@@ -16,7 +16,7 @@ from typing import Final
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.types import Target
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.pages import AFTER_ANY_NAME, Page
+from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page
 from tallystick_node.storage.sqlite import Row, SqliteConnection
 from tallystick_node.storage.state.rows.leases import LEASE_SELECT, LEASE_UPSERT, lease_of, lease_row
 
@@ -124,13 +124,15 @@ class LeaseQueries:
         """Return the lease of a log, or None if it was never acquired."""
         return self._tables.stored(target)
 
-    def leases(self, namespace: str, prefix: str, after: Target | None, limit: int) -> Page[LeaseRecord]:
+    def leases(
+        self, namespace: str, prefix: str, after: Target | None, limit: int, within: NameRange = ALL_NAMES
+    ) -> Page[LeaseRecord]:
         """Return the leases of agents whose names start with `prefix`, by agent and branch, after the log `after`."""
         _, agent, branch = after or _BEFORE_ANY
         rows = self._sql.rows(
             f"{LEASE_SELECT} WHERE namespace = ? AND agent >= ? AND agent < ? AND (agent, branch) > (?, ?)"
             " ORDER BY agent, branch LIMIT ?",
-            (namespace, prefix, prefix + AFTER_ANY_NAME, agent, branch, limit + 1),
+            (namespace, *within.cut(*NameRange.with_prefix(prefix)), agent, branch, limit + 1),
         )
         return self._page(rows, limit)
 

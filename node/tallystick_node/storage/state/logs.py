@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallystick_node.core.types import LogRecord, Target
-from tallystick_node.storage.pages import AFTER_ANY_NAME, Page
+from tallystick_node.storage.pages import AFTER_ANY_NAME, ALL_NAMES, NameRange, Page
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 
@@ -30,16 +30,16 @@ class LogQueries:
         )
         return Page([log_of(self._sql, row).record for row in rows[:limit]], len(rows) > limit)
 
-    def namespaces(self, after: str, limit: int) -> Page[str]:
+    def namespaces(self, after: str, limit: int, within: NameRange = ALL_NAMES) -> Page[str]:
         """Return the namespaces of agents and contexts after `after`, by name. Each takes one look into two indexes."""
         found: list[str] = []
         while len(found) <= limit:
             row = self._sql.row(
-                "SELECT min(name) FROM (SELECT min(namespace) AS name FROM logs WHERE namespace > ?1"
-                " UNION ALL SELECT min(namespace) FROM contexts WHERE namespace > ?1)",
-                (found[-1] if found else after,),
+                "SELECT min(name) FROM (SELECT min(namespace) AS name FROM logs WHERE namespace >= ?1"
+                " UNION ALL SELECT min(namespace) FROM contexts WHERE namespace >= ?1)",
+                (max(within.first, NameRange.of_name(found[-1] if found else after).end),),
             )
-            if row is None or row[0] is None:
+            if row is None or row[0] is None or row[0] >= within.end:
                 break
             found.append(str(row[0]))
         return Page(found[:limit], len(found) > limit)

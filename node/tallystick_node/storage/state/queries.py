@@ -24,7 +24,7 @@ from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import MAIN, LogRecord, Target
 from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.pages import AFTER_ANY_NAME, Page, take_page
+from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page, take_page
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 from tallystick_node.storage.state.ancestry import (
     AncestrySegment,
@@ -309,22 +309,28 @@ class StateQueries:
             search = search._replace(within=Range(search.within.after, end))
         return search_checkpoints(self._sql, line, search)
 
-    def agent_names(self, namespace: str, prefix: str, after: str, limit: int) -> Page[str]:
+    def agent_names(
+        self, namespace: str, prefix: str, after: str, limit: int, within: NameRange = ALL_NAMES
+    ) -> Page[str]:
         """Return the names that `agents` returns. They are verified when their logs are looked up."""
-        rows = self._agent_rows("SELECT agent FROM logs", namespace, prefix, after, limit + 1)
+        rows = self._agent_rows(
+            "SELECT agent FROM logs", namespace, within.cut(*NameRange.with_prefix(prefix)), after, limit + 1
+        )
         return Page([name for (name,) in rows[:limit]], len(rows) > limit)
 
-    def agents(self, namespace: str, prefix: str, after: str, limit: int) -> Page[LogRecord]:
+    def agents(
+        self, namespace: str, prefix: str, after: str, limit: int, within: NameRange = ALL_NAMES
+    ) -> Page[LogRecord]:
         """Return the `main` logs of the agents whose names start with `prefix` and sort after `after`, by name."""
-        rows = self._agent_rows(LOG_SELECT, namespace, prefix, after, limit + 1)
+        rows = self._agent_rows(LOG_SELECT, namespace, within.cut(*NameRange.with_prefix(prefix)), after, limit + 1)
         return Page([log_of(self._sql, row).record for row in rows[:limit]], len(rows) > limit)
 
-    def _agent_rows(self, select: str, namespace: str, prefix: str, after: str, limit: int) -> list[Row]:
+    def _agent_rows(self, select: str, namespace: str, names: NameRange, after: str, limit: int) -> list[Row]:
         # One lower bound, since SQLite would search by one of two and scan up to the other.
         return self._sql.rows(
             f"{select} WHERE namespace = ? AND agent >= ? AND agent < ? AND agent != ? AND branch = ?"
             " ORDER BY agent LIMIT ?",
-            (namespace, max(prefix, after), prefix + AFTER_ANY_NAME, after, MAIN, limit),
+            (namespace, *names.cut(first=after), after, MAIN, limit),
         )
 
     def branches(self, target: Target, after: str, limit: int) -> Page[Branch]:

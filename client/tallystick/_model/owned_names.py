@@ -1,0 +1,25 @@
+"""Names that have only a digest of the agent they belong to. Requests name that agent too, for the access rules."""
+
+from __future__ import annotations
+
+from tallystick.v1 import common_pb2
+
+
+class OwnedName(str):
+    """The name of a question's log, or the prefix of such names, with the agent that asks."""
+
+    __slots__ = ("owner",)
+
+    owner: str
+
+
+def owned(name: str, owner: str) -> OwnedName:
+    """Return a name with its owner."""
+    made = OwnedName(name)
+    made.owner = owner
+    return made
+
+
+def owner_of(name: str) -> common_pb2.Owner | None:
+    """Return the owner for a request with this name, or None."""
+    return common_pb2.Owner(agent=name.owner) if isinstance(name, OwnedName) else None
