@@ -144,7 +144,7 @@ async def test_rotation_under_load_loses_nothing(cluster, tmp_path, source):
                 is_done = True
                 await asyncio.gather(*writers)
             edits = written.pop("edits")
-            assert len((await client.show_context("plan", after=await plan.flush()))["tasks"]) == edits
+            assert len((await client.stored_context("plan").show(after=await plan.flush()))["tasks"]) == edits
             expected = sorted((name, seq + 1) for name, count in written.items() for seq in range(count))
 
             async def has_all():
