@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from tallystick.peer.v1.peer_pb2 import LinkStatus
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.audit.log import open_audit
-from tallystick_node.access.authentication import Authenticator
+from tallystick_node.access.authentication import make_authenticator
 from tallystick_node.access.guard import Guard
 from tallystick_node.api.access import AccessServicer
 from tallystick_node.api.backups import BackupServicer
@@ -160,7 +160,7 @@ class NodeParts:
 
     def _build_guard(self) -> None:
         self.audit = open_audit(self._config)
-        self.authenticator = Authenticator(self.access, self.time.unix_ms)
+        self.authenticator = make_authenticator(self._config, self.access, self.time.unix_ms)
         self.guard = Guard(
             self.access,
             self.authenticator,
@@ -402,12 +402,15 @@ class NodeParts:
             self._syncs,
             self._log.failures,
             lambda: self.clients.limit.refused,
+            self.guard.refusals.counts,
         )
         return WebServer(
             HubRooms(contexts.merged, contexts.hub, self.time.unix_ms),
             Metrics(sources, contexts.merged, contexts.hub, contexts.documents).text,
             self.status.is_serving,
             self._config.web_origins,
+            self.guard,
+            admits_tokens=self._config.token_address is not None,
         )
 
 

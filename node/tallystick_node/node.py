@@ -128,6 +128,8 @@ class Node:
                 ]
                 if self._config.health_address is not None:
                     running.append(tasks.create_task(self._parts.readiness.run(), name="readiness"))
+                if (jwts := self._parts.authenticator.jwts) is not None:
+                    running.append(tasks.create_task(jwts.keys.run(), name="jwt keys"))
                 if self._config.auto_join:
                     running.append(tasks.create_task(self._parts.auto_join.run(), name="auto join"))
                 consensus = tasks.create_task(self._parts.runner.run(self), name="consensus")

@@ -58,7 +58,8 @@ def _missing(why: str) -> None:
 class YjsClient:
     """One process with one document. Used as `async with`; `install_yjs` comes first."""
 
-    def __init__(self, version: str = VERSIONS[-1]) -> None:
+    def __init__(self, version: str = VERSIONS[-1], *, ca: Path | None = None) -> None:
+        self._environment = None if ca is None else {**os.environ, "NODE_EXTRA_CA_CERTS": str(ca)}
         self._version = version
         self._process: asyncio.subprocess.Process | None = None
 
@@ -68,6 +69,7 @@ class YjsClient:
             "program.mjs",
             self._version,
             cwd=_FOLDER,
+            env=self._environment,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             limit=64 * 1024 * 1024,

@@ -1,5 +1,5 @@
 // A stock Yjs client that is told what to do: one JSON command a line on standard input, one JSON answer a line.
-// {"do": "open", "url": "ws://...", "room": "plan", "params": {}}    connects; answers when it is synced, or closed
+// {"do": "open", "url": "ws://...", "room": "plan", "params": {}, "protocols": []}    connects; answers when it is synced, or closed
 // {"do": "edit", "root": "tasks", "type": "map", "key": "t1", "value": 1}
 // {"do": "edit", "root": "steps", "type": "list", "at": 0, "insert": ["a"], "delete": 0}
 // {"do": "edit", "root": "notes", "type": "text", "at": 0, "insert": "hi", "delete": 0}
@@ -41,8 +41,8 @@ const until = (check, timeoutMs, subscribe, unsubscribe) =>
   })
 
 const commands = {
-  open: async ({ url, room, params = {}, timeout_ms: timeoutMs = 40000 }) => {
-    provider = new WebsocketProvider(url, room, doc, { params, WebSocketPolyfill: WebSocket, disableBc: true })
+  open: async ({ url, room, params = {}, protocols = [], timeout_ms: timeoutMs = 40000 }) => {
+    provider = new WebsocketProvider(url, room, doc, { params, protocols, WebSocketPolyfill: WebSocket, disableBc: true })
     provider.on('closed', (event) => { closed = event })
     provider.on('connection-close', (event) => { if (event && event.code > 1006) failures.push(String(event.code)) })
     provider.on('connection-error', (event) => failures.push(event.message.split(' ').at(-1)))

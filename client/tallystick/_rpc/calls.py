@@ -26,7 +26,7 @@ from tallystick._rpc.event_loop import ClientLoop
 from tallystick._rpc.keyed_locks import KeyedLocks
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
-from tallystick._rpc.token import HASH_KEY, Token
+from tallystick._rpc.token import Token
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Unavailable
 from tallystick.v1 import common_pb2
 
@@ -233,7 +233,7 @@ class Calls:
         """Update the endpoint's health and the leader after a failure. Call it before `failure.is_final` is used."""
         error = failure.error
         if self.token is not None and error.reason is Reason.UNAUTHENTICATED:
-            failure.has_other_token = self.token.refused(error.metadata.get(HASH_KEY))
+            failure.has_other_token = self.token.refused(error.metadata)
             return
         if failure.is_final:
             endpoint.succeeded()

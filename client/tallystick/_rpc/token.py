@@ -14,7 +14,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partialmethod
 from pathlib import Path
@@ -35,7 +35,9 @@ _FORM: Final = re.compile(r"[A-Za-z0-9._~+/=-]+")  # RFC 6750
 _MARKS: Final = b"\x00\xef\xbb\xbf\xfe\xff"
 """A token is ASCII: without these bytes it has no byte order mark and is no longer UTF-16."""
 _TRIAL_S: Final = 5.0
-"""A token that is refused later than this after it was read may have worked meanwhile."""
+"""A token that is refused later than this after it was read may have worked meanwhile, for a watch without events."""
+_EXPIRED_TRIAL_S: Final = 1.0
+"""The same for an expired one, which nodes refuse without waiting for newer rules."""
 
 
 class Token:
@@ -111,14 +113,15 @@ class Token:
         """Note that a node has answered."""
         self._is_on_trial = False
 
-    def refused(self, token_hash: str | None) -> bool:
+    def refused(self, metadata: Mapping[str, str]) -> bool:
         """Note a refusal, and return whether to repeat the call: not if the token was just read because of one."""
         if self._source is None:
             return False
-        if token_hash not in (None, self._hash):
+        if metadata.get(HASH_KEY, self._hash) != self._hash:
             return True
         self._is_refused, self._next_read_s = True, 0.0
-        return not (self._is_on_trial and time.monotonic() < self._read_s + _TRIAL_S)
+        trial_s = _EXPIRED_TRIAL_S if metadata.get("why") == "expired" else _TRIAL_S
+        return not (self._is_on_trial and time.monotonic() < self._read_s + trial_s)
 
     def _use(self, text: str) -> None:
         metadata = (("authorization", f"Bearer {text}"),)

@@ -64,7 +64,7 @@ class BlockedRenewal:
                 )
             except grpc.RpcError as error:
                 if token is not None and error.code() is grpc.StatusCode.UNAUTHENTICATED and may_repeat:
-                    return token.refused(None) and self._renew(address, credentials, may_repeat=False)
+                    return token.refused({}) and self._renew(address, credentials, may_repeat=False)
                 return error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
             self.confirm(sent_s)
             return True

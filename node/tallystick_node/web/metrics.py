@@ -31,6 +31,9 @@ _DESCRIBE_S: Final = 2.0
 
 _REFUSALS: Final = (Reason.NO_LEADER, Reason.OVERLOADED, Reason.DISK_FULL, Reason.UNDECIDED)
 """Shown from the start: Prometheus does not count the first value of a new series as an increase."""
+_ACCESS_REFUSALS: Final = {
+    (reason.value, is_dry_run): 0 for reason in (Reason.DENIED, Reason.UNAUTHENTICATED) for is_dry_run in (False, True)
+}
 
 _NODE: Final = {
     "term": "Raft's term",
@@ -77,6 +80,7 @@ class NodeSources(NamedTuple):
         transports: returns the transport to each connected peer.
         certificate_ends_ms: the time at which each certificate expires, by setting.
         refused_writes: numbers of failed proposals, which the node updates.
+        access_refusals: numbers of calls, by reason and by whether they were served in a dry run.
     """
 
     config: NodeConfig
@@ -86,6 +90,7 @@ class NodeSources(NamedTuple):
     syncs: TimedSyncs
     refused_writes: Mapping[Reason, int]
     refused_calls: Callable[[], int]
+    access_refusals: Mapping[tuple[str, bool], int]
 
 
 class Metrics:
@@ -147,6 +152,14 @@ class Metrics:
         yield CounterMetricFamily(
             "tallystick_refused_calls", "Calls refused at max_concurrent_calls", value=self._node.refused_calls()
         )
+        access = CounterMetricFamily(
+            "tallystick_access_refusals",
+            "Calls that the access rules refused, or would refuse",
+            labels=["reason", "dry_run"],
+        )
+        for (name, is_dry_run), count in {**_ACCESS_REFUSALS, **self._node.access_refusals}.items():
+            access.add_metric([name, str(is_dry_run).lower()], count)
+        yield access
 
     def _of_worker(self) -> Iterator[Metric]:
         status = self._documents.status

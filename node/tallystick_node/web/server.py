@@ -1,7 +1,10 @@
 """HTTP server: `/yjs/<namespace>/<context>` for Yjs clients, `/healthz` for health checks, `/metrics` for Prometheus.
 
 - Browsers may connect only from configured origins. Otherwise any web page could access this port.
-- With TLS, clients need a certificate, as on the gRPC port. It has the client's name.
+- With TLS, clients need a certificate, as on the gRPC port. It has the client's name. With `token_address`, a
+  token does as well.
+- All requests but health checks pass the guard. A Yjs client is refused by a close code where possible, since browsers
+  cannot see the status of a handshake.
 """
 
 from __future__ import annotations
@@ -11,26 +14,35 @@ import http
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
-from typing import Final
+from typing import Any, Final, cast
 from urllib.parse import parse_qs, unquote, urlsplit
 from weakref import WeakSet
 
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from websockets.asyncio.server import Server, ServerConnection, serve
 from websockets.http11 import Request, Response
-from websockets.typing import Origin
+from websockets.typing import Origin, Subprotocol
 
 from tallystick._pem import load_pem
 from tallystick.errors import Reason, TallystickError
+from tallystick_node.access.active_rules import RECHECK
+from tallystick_node.access.audit.log import OK
+from tallystick_node.access.guard import CANCELLED, Admission, Guard, Principal
+from tallystick_node.access.identity import CERTIFICATE, Credentials
+from tallystick_node.access.needs import Need
+from tallystick_node.access.permissions import Kind
+from tallystick_node.access.rules import Right
 from tallystick_node.config.parsers import split_address
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.contexts import limits
-from tallystick_node.contexts.yjs.connection import close_code, refuse, serve_client
+from tallystick_node.contexts.yjs.connection import close_code, refuse
 from tallystick_node.contexts.yjs.messages import BadMessageError
 from tallystick_node.contexts.yjs.refusals import RecentRefusals
 from tallystick_node.contexts.yjs.room import Rooms
+from tallystick_node.core.limits import ACTOR_BYTES
 from tallystick_node.peers.identity import CLIENT_SUFFIX
+from tallystick_node.web.credentials import SUBPROTOCOL, name_in, take_token
+from tallystick_node.web.guarded_room import GuardedRoom
 
 log: Final = logging.getLogger(__name__)
 
@@ -46,6 +58,19 @@ PONG_S: Final = 300.0
 _MESSAGE_BYTES: Final = limits.DOCUMENT_BYTES + 1024
 _ACTOR_CHARS: Final = 200
 _PREFIX: Final = "/yjs/"
+_DENIED: Final = 4403
+_STATUSES: Final = {Reason.UNAUTHENTICATED: http.HTTPStatus.UNAUTHORIZED, Reason.DENIED: http.HTTPStatus.FORBIDDEN}
+
+
+class _Connection(ServerConnection):
+    """A connection, with what its request says about the client.
+
+    Attributes:
+        client_key: identifies the client and its document across connections.
+    """
+
+    caller: Principal
+    client_key: int
 
 
 class WebServer:
@@ -54,6 +79,7 @@ class WebServer:
     Args:
         metrics: returns the response of `/metrics`.
         is_serving: returns whether `/healthz` responds with 200 instead of 503.
+        admits_tokens: with TLS, a client needs no certificate if it has a token.
     """
 
     def __init__(
@@ -62,7 +88,12 @@ class WebServer:
         metrics: Callable[[], Awaitable[bytes]],
         is_serving: Callable[[], bool],
         origins: Sequence[str],
+        guard: Guard,
+        *,
+        admits_tokens: bool = False,
     ) -> None:
+        self._guard = guard
+        self._admits_tokens = admits_tokens
         self._rooms = rooms
         self._metrics = metrics
         self._is_serving = is_serving
@@ -80,7 +111,8 @@ class WebServer:
             self._client,
             host,
             port,
-            ssl=None if tls is None else _ssl(tls),
+            ssl=None if tls is None else _ssl(tls, needs_certificate=not self._admits_tokens),
+            select_subprotocol=_select_subprotocol,
             process_request=self._route,
             origins=self._origins,
             max_size=_MESSAGE_BYTES,
@@ -95,7 +127,7 @@ class WebServer:
     def _connection_class(self) -> type[ServerConnection]:
         accepted = self._accepted
 
-        class Connection(ServerConnection):
+        class Connection(_Connection):
             def connection_made(self, transport: asyncio.BaseTransport) -> None:
                 super().connection_made(transport)
                 accepted.add(self)
@@ -121,39 +153,95 @@ class WebServer:
         if path == "/healthz":
             status = http.HTTPStatus.OK if self._is_serving() else http.HTTPStatus.SERVICE_UNAVAILABLE
             return connection.respond(status, f"{status.phrase}\n")
+        credentials = self._credentials(connection, request)
+        caller = self._guard.caller(credentials, _address(connection))
         if path == "/metrics":
-            response = connection.respond(http.HTTPStatus.OK, (await self._metrics()).decode())
-            del response.headers["Content-Type"]
-            response.headers["Content-Type"] = CONTENT_TYPE_PLAIN_0_0_4
-            return response
-        if room_of(path) is None:
+            return await self._serve_metrics(connection, caller)
+        room_name = room_of(path)
+        if credentials.needs_token and credentials.token is None:
+            call = self._guard.call(caller, "HTTP", ()) if room_name is None else self._opening(caller, room_name)
+            return await _refusal(connection, call)
+        if room_name is None:
             return connection.respond(http.HTTPStatus.NOT_FOUND, "Not Found\n")
         if self.connections >= CONNECTIONS:
             return connection.respond(http.HTTPStatus.SERVICE_UNAVAILABLE, "too many connections\n")
-        code = self._refusals.code_of(_client_key(connection, request), connection.loop.time())
+        known = cast("_Connection", connection)
+        known.caller, known.client_key = caller, _client_key(connection, request, credentials)
+        code = self._refusals.code_of(known.client_key, connection.loop.time())
+        if code == _DENIED:  # the rules may have changed since
+            return await _refusal(connection, self._opening(caller, room_name))
         if code is not None:
             return connection.respond(http.HTTPStatus(code - 4000), f"closed with code {code} a moment ago\n")
         return None
 
-    async def _client(self, socket: ServerConnection) -> None:
-        request = socket.request
+    def _credentials(self, connection: ServerConnection, request: Request) -> Credentials:
+        """Tokens count only over TLS, and only where they are in use: a proxy may pass on a header of its own."""
+        certificate, token = _certificate(connection), take_token(request.headers)
+        if certificate is None:
+            return Credentials()
+        has_tokens = self._admits_tokens or self._guard.active.has_document
+        return Credentials(name_in(certificate), token if has_tokens else None, needs_token=not certificate)
+
+    def _opening(self, caller: Principal, room_name: tuple[str, str]) -> Admission:
+        return self._guard.call(caller, "Yjs", [Need(Right.READ, *room_name, Kind.CONTEXT)])
+
+    async def _serve_metrics(self, connection: ServerConnection, caller: Principal) -> Response:
+        call = self._guard.call(caller, "/metrics", [Need.in_cluster(Right.STATUS)], shows_alarms=True)
+        result = CANCELLED
+        try:
+            if (refusal := await _refusal(connection, call)) is not None:
+                return refusal
+            response = connection.respond(http.HTTPStatus.OK, (await self._metrics()).decode())
+            result = OK
+        finally:
+            call.end(result)
+        del response.headers["Content-Type"]
+        response.headers["Content-Type"] = CONTENT_TYPE_PLAIN_0_0_4
+        return response
+
+    async def _client(self, connection: ServerConnection) -> None:
+        socket, request = cast("_Connection", connection), connection.request
         room_name = room_of(urlsplit(request.path).path) if request is not None else None
         if request is None or room_name is None:
             return
-        client = _client_key(socket, request)
+        caller, result = socket.caller, CANCELLED
+        call = self._opening(caller, room_name)
         self.connections += 1
         try:
-            async with AsyncExitStack() as stack:
-                actor = _actor(socket, request)
-                room = await stack.enter_async_context(self._rooms.open(*room_name, actor, _peer(socket)))
-                await serve_client(socket, room)
+            await call.admit()
+            call.open()
+            RECHECK.set(call.recheck)
+            async with self._rooms.open(*room_name, _author(socket, request), _peer(socket)) as room:
+                await GuardedRoom(room, caller, call, Need(Right.WRITE, *room_name, Kind.CONTEXT)).serve(socket)
+            result = OK
         except (TallystickError, BadMessageError) as error:
             reason = error.reason if isinstance(error, TallystickError) else Reason.INVALID_REQUEST
+            call.end(reason)
             log.info("refused a Yjs client", extra={"event": "web_refused", "reason": str(reason)})
-            self._refusals.add(client, close_code(error), socket.loop.time())
+            self._refusals.add(socket.client_key, close_code(error), socket.loop.time())
             await refuse(socket, error)
         finally:
+            call.end(result)
             self.connections -= 1
+
+
+async def _refusal(connection: ServerConnection, call: Admission) -> Response | None:
+    """Return the response if the guard refuses a call, which is then ended."""
+    try:
+        await call.admit()
+    except TallystickError as error:
+        call.end(error.reason)
+        status = _STATUSES.get(error.reason, http.HTTPStatus.SERVICE_UNAVAILABLE)
+        response = connection.respond(status, f"{error.reason}: {error.message}\n")
+        if status is http.HTTPStatus.UNAUTHORIZED:
+            response.headers["WWW-Authenticate"] = "Bearer"
+        return response
+    return None
+
+
+def _select_subprotocol(_connection: ServerConnection, offered: Sequence[Subprotocol]) -> Subprotocol | None:
+    """Browsers fail unless one of their subprotocols is echoed; stock clients offer none."""
+    return Subprotocol(SUBPROTOCOL) if SUBPROTOCOL in offered else None
 
 
 def room_of(path: str) -> tuple[str, str] | None:
@@ -171,21 +259,38 @@ def room_of(path: str) -> tuple[str, str] | None:
     return unquote(namespace), unquote(name)
 
 
-def _peer(socket: ServerConnection) -> str:
+def _address(socket: ServerConnection) -> str:
     address: object = socket.remote_address
-    return f"web:{address[0]}" if isinstance(address, tuple) and address else "web:?"
+    return str(address[0]) if isinstance(address, tuple) and address else "?"
 
 
-def _client_key(socket: ServerConnection, request: Request) -> int:
+def _peer(socket: ServerConnection) -> str:
+    return f"web:{_address(socket)}"
+
+
+def _client_key(socket: ServerConnection, request: Request, credentials: Credentials) -> int:
     """Identify a client and its document across connections. Behind a proxy, all clients have one address."""
     headers = (*request.headers.get_all("X-Forwarded-For"), *request.headers.get_all("User-Agent"))
-    return hash((_peer(socket), _actor(socket, request), request.path, headers))
+    return hash((_peer(socket), _actor(socket, request), credentials.token, request.path, headers))
+
+
+def _certificate(socket: ServerConnection) -> dict[str, Any] | None:
+    """Return the client's certificate: empty if it has none, None without TLS."""
+    session = socket.transport.get_extra_info("ssl_object")
+    return None if session is None else session.getpeercert() or {}
+
+
+def _author(socket: _Connection, request: Request) -> str:
+    """Return the name for the edits of a client that was admitted."""
+    identity = socket.caller.identity
+    if identity is None or identity.by == CERTIFICATE:
+        return _actor(socket, request)
+    return identity.name.encode(errors="replace")[:ACTOR_BYTES].decode(errors="ignore")
 
 
 def _actor(socket: ServerConnection, request: Request) -> str:
     """Return the client's name from its certificate, as on the gRPC port; without TLS from `?actor=`."""
-    session = socket.transport.get_extra_info("ssl_object")
-    certificate = (session.getpeercert() or {}) if session is not None else {}
+    certificate = _certificate(socket) or {}
     for _, name in certificate.get("subjectAltName", ()):
         if name.endswith(CLIENT_SUFFIX):
             return str(name.removesuffix(CLIENT_SUFFIX))
@@ -200,11 +305,19 @@ def _wire_log() -> logging.Logger:
     """Return the logger for the WebSocket library, which logs only warnings and errors."""
     wire_log = logging.getLogger(f"{__name__}.wire")
     wire_log.setLevel(logging.WARNING)
+    wire_log.addFilter(_without_request)
     return wire_log
 
 
-def _ssl(tls: TLSConfig) -> ssl.SSLContext:
+def _without_request(record: logging.LogRecord) -> bool:
+    """Keep only the type of a handshake's error, since its text may quote a header with a token."""
+    if record.exc_info and record.exc_info[0] is not None and "handshake" in str(record.msg):
+        record.msg, record.args, record.exc_info = f"{record.getMessage()}: {record.exc_info[0].__name__}", (), None
+    return True
+
+
+def _ssl(tls: TLSConfig, *, needs_certificate: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_pem(context, tls.ca, tls.cert, tls.key)
-    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_mode = ssl.CERT_REQUIRED if needs_certificate else ssl.CERT_OPTIONAL
     return context

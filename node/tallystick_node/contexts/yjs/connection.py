@@ -17,7 +17,7 @@ from typing import Final
 from websockets.asyncio.server import ServerConnection
 from websockets.exceptions import ConnectionClosed
 
-from tallystick.errors import Denied, Invalid, NotFound, QuotaExceeded, Refused, TallystickError
+from tallystick.errors import Denied, Invalid, NotFound, QuotaExceeded, Reason, Refused, TallystickError
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.services.update_pipeline import PendingUpdates
 from tallystick_node.contexts.yjs.messages import (
@@ -50,6 +50,8 @@ _CLOSE_CODES: Final[tuple[tuple[type[Exception], int], ...]] = (
 
 def close_code(error: TallystickError | BadMessageError) -> int:
     """Return the close code for an error: 44xx makes a stock client stop, 4503 makes it reconnect."""
+    if isinstance(error, Denied) and error.reason is Reason.BEHIND:  # its token may be valid
+        return 4503
     return next(code for kind, code in _CLOSE_CODES if isinstance(error, kind))
 
 

@@ -21,6 +21,8 @@ from tallystick_node.contexts.hub.subscribers import EpochItem, ResyncItem, Upda
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import BASE_WRITER, PRESENCE_STATES, UPDATE_BYTES, WEB_CAUSE
 from tallystick_node.contexts.services.documents import DocumentService
+from tallystick_node.contexts.updates import delete_sets, state_vectors
+from tallystick_node.contexts.updates.decode import decode
 from tallystick_node.contexts.updates.validation import is_agent_writer
 from tallystick_node.contexts.yjs.messages import AwarenessState
 from tallystick_node.core.context_types import ContextRecord
@@ -52,6 +54,14 @@ class Room(Protocol):
 
     async def diff(self, state_vector: bytes) -> bytes:
         """Return the edits that a state vector lacks as one update."""
+        ...
+
+    async def contains(self, update: bytes) -> bool:
+        """Return whether this node's document has all insertions and deletions of an update.
+
+        Raises:
+            Invalid: it is not an update.
+        """
         ...
 
     async def merge(self, updates: Sequence[bytes]) -> bool:
@@ -161,6 +171,17 @@ class DocumentRoom:
         update, cursor = await self._contexts.whole(self._document, state_vector)
         self._known_state_vector = cursor.state_vector
         return update
+
+    async def contains(self, update: bytes) -> bool:
+        """Return whether the document has all of an update; see `Room`. Threads parse, since it may be large."""
+        theirs, vector = await asyncio.to_thread(decode, update), await self.state_vector()
+        ends = {writer: ranges[-1][1] for writer, ranges in theirs.ranges.items() if ranges}
+        if not state_vectors.includes(state_vectors.decode(vector), ends):
+            return False
+        if not theirs.deletes:
+            return True
+        rest, _ = await self._contexts.whole(self._document, vector)  # each diff has all deletions
+        return not delete_sets.subtract(theirs.deletes, (await asyncio.to_thread(decode, rest)).deletes)
 
     async def merge(self, updates: Sequence[bytes]) -> bool:
         """Merge updates of this client; see `Room`.
