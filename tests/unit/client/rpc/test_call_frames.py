@@ -93,7 +93,7 @@ async def test_each_side_ends_the_calls_when_the_other_does_not(monkeypatch) -> 
         call = asyncio.ensure_future(it.call(b"wait", timeout=TIMEOUT_S))
         await until(lambda: it.echo.waiting == 1)
         with monkeypatch.context() as patched:
-            patched.setattr(call_stream._CallStream, "_end", lambda _stream: None)
+            patched.setattr(call_stream._CallStream, "end", lambda _stream: None)
             it.channel._stream._frames._connection.abort("cut by the test")
             await until(lambda: it.echo.cancelled == 1)  # though the stream stays
         with pytest.raises(grpc.aio.AioRpcError):
