@@ -297,13 +297,11 @@ class Outbox:
                 return Written(number, None)
             if isinstance(error, Undecided):
                 raise
-            if any(entry.number == number for entry in last_attempt(self._entries.round.queued)):
-                raise Undecided(
-                    f"the entry is kept, since an earlier attempt may have been applied: {error.message}"
-                ) from error
+            self._check_not_attempted(number, error)
             await self._entries.withdraw(number)
             raise
-        except Refused:  # the stored state cannot be migrated to the schema version of this program
+        except Refused as error:  # access is denied, or the stored state cannot be migrated to this program's version
+            self._check_not_attempted(number, error)
             await self._entries.withdraw(number)
             raise
         if interference is None:
@@ -319,6 +317,11 @@ class Outbox:
             self._has_concurrent_writes = False
             await self._load_committed_state(must=False)
         raise interference
+
+    def _check_not_attempted(self, number: int, error: TallystickError) -> None:
+        if any(entry.number == number for entry in last_attempt(self._entries.round.queued)):
+            message = f"the entry is kept, since an earlier attempt may have been applied: {error.message}"
+            raise Undecided(message) from error
 
     async def _send(
         self,
@@ -418,7 +421,7 @@ class Outbox:
                     attempt += 1
                     await asyncio.sleep(wait_s(attempt, self._line.outside.rng))
                 except TallystickError:
-                    break  # damaged file or log: the next append or reconciliation raises it
+                    break  # damaged file or log, or no access: the next append or reconciliation raises it
 
     async def _reconcile_when_online(self) -> None:
         """Send the stored entries. Without any, only check whether a majority answers."""

@@ -16,7 +16,17 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import Mutation
 from tallystick._rpc.cancellation import run_uncancelled
-from tallystick.errors import Compacted, Conflict, NotFound, Overloaded, Reason, Refused, StaleOwner, Unavailable
+from tallystick.errors import (
+    Compacted,
+    Conflict,
+    Denied,
+    NotFound,
+    Overloaded,
+    Reason,
+    Refused,
+    StaleOwner,
+    Unavailable,
+)
 from tallystick.history.diff import diff, same
 from tallystick.history.diff_operations import mutations as as_mutations
 from tallystick.history.diff_operations import noop_operation, operations
@@ -246,6 +256,8 @@ class Reconciler:
             return changes.seq
         try:
             head = await line.head(self._timeout_s)
+        except Denied:
+            raise
         except Refused:  # it cannot be compared, for example since a newer program migrated it
             return 0
         made_for = self._round.state_with({Fate.APPENDED, fate})
@@ -332,6 +344,10 @@ class Reconciler:
             seq = await line.send(first.attempt, self._timeout_s)
         except Unavailable:
             if not was_begun and self._tentative in (entry.number for entry in batch):
+                await self._store_entries([replace(first, attempt=b"")])
+            raise
+        except Denied:  # says nothing about the entries, which stay queued until access is back
+            if not was_begun:
                 await self._store_entries([replace(first, attempt=b"")])
             raise
         except Refused as why:
