@@ -10,12 +10,13 @@ from dataclasses import replace
 
 from tallystick._model import causality as convert
 from tallystick._model.causality import ChangeKind, Changes, Comparison, LogPoint, Observed
+from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.retry import Retry
 from tallystick._rpc.watch_stream import read_watch
 from tallystick.causality.read_tracker import CONTEXTS_CARRIED, LOGS_CARRIED
-from tallystick.errors import Invalid
+from tallystick.errors import Denied, Invalid, Reason
 from tallystick.v1 import causality_pb2
 
 
@@ -37,6 +38,17 @@ async def changed(
     calls: Calls, namespace: str, observed: Observed, consistency: Consistency, timeout_s: float | None
 ) -> Changes:
     """Return which of the observed logs and contexts have changed. A long list is sent in several requests."""
+    try:
+        return await _changed(calls, namespace, observed, consistency, timeout_s)
+    except Denied as error:
+        if (rest := _without_questions(observed, error)) is None:
+            raise
+    return await _changed(calls, namespace, rest, consistency, timeout_s)
+
+
+async def _changed(
+    calls: Calls, namespace: str, observed: Observed, consistency: Consistency, timeout_s: float | None
+) -> Changes:
     found = Changes()
     for part in _parts(observed):
         request = causality_pb2.ChangedRequest(
@@ -88,10 +100,23 @@ async def watch_changed(
                     if changes:
                         yield changes
         except AttemptError as attempt:
+            if (rest := _without_questions(observed, attempt.failure.error)) is not None:
+                observed = rest
+                continue
             calls.failed(endpoint, attempt.failure)
             if retry is None:
                 retry = Retry(calls.outside.clock() + (math.inf if timeout_s is None else timeout_s), calls.outside.rng)
             await asyncio.sleep(retry.after(attempt.failure, calls.outside.clock()))
+
+
+def _without_questions(observed: Observed, error: Exception) -> Observed | None:
+    """Return the reads to check after an error that their questions may have caused, else None.
+
+    A read does not name the agent of a question, without which a grant with a prefix does not cover it.
+    """
+    logs = tuple(each for each in observed.logs if not each.agent.startswith(QUESTIONS))
+    is_denied = isinstance(error, Denied) and error.reason is Reason.DENIED
+    return replace(observed, logs=logs) if is_denied and logs != observed.logs else None
 
 
 def _parts(observed: Observed) -> list[Observed]:

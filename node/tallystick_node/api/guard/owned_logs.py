@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Invalid
-from tallystick.v1 import causality_pb2, common_pb2, lease_pb2, state_pb2, team_pb2
+from tallystick.v1 import common_pb2, lease_pb2, state_pb2, team_pb2
 from tallystick_node.access.needs import Need, Reach
 from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, prefixes_of_names, questions_prefix
 from tallystick_node.access.permissions import Permissions
@@ -106,10 +106,6 @@ def _owners(request: Any) -> Iterable[common_pb2.Owner]:
     """Return the owners that a request claims."""
     if isinstance(request, team_pb2.TransactAndDeleteRequest):
         return request.owners[: len(request.prefixes)] if len(request.prefixes) <= limits.DELETED_PREFIXES else ()
-    if isinstance(request, causality_pb2.ChangedRequest | causality_pb2.WatchChangedRequest):
-        # A client that has read a question has mostly read its agent too.
-        logs = request.observed.logs
-        return [common_pb2.Owner(agent=each.agent) for each in logs] if len(logs) <= limits.OBSERVED_LOGS else ()
     ref = getattr(request, "agent", None)
     owner = getattr(ref if isinstance(ref, common_pb2.AgentRef) else request, "owner", None)
     return () if owner is None else (owner,)
