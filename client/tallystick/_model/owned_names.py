@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from tallystick._model.digests import digest_of
+from tallystick._model.json import check_text
+from tallystick._model.listings import QUESTIONS
 from tallystick.v1 import common_pb2
 
 
@@ -23,3 +26,9 @@ def owned(name: str, owner: str) -> OwnedName:
 def owner_of(name: str) -> common_pb2.Owner | None:
     """Return the owner for a request with this name, or None."""
     return common_pb2.Owner(agent=name.owner) if isinstance(name, OwnedName) else None
+
+
+def prefix_of_questions(agent: str | None) -> str:
+    """Return the name prefix of the agents that hold the questions of an agent, or of all agents."""
+    check_text(agent=agent)
+    return QUESTIONS if agent is None else owned(f"{QUESTIONS}{digest_of(agent)}/", agent)

@@ -11,11 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
 from tallystick.runs.names import check_label, function_name, once_name
 from tallystick.runs.scope import Scope
-from tallystick.runs.values import Types, argument_json, digest_of, to_json
+from tallystick.runs.values import Types, argument_json, to_json
 
 ATTEMPTS: Final = 5
 """How often a failing step is tried in one call, unless `attempts` says otherwise."""

@@ -17,9 +17,9 @@ from collections.abc import Callable, Sequence
 from pathlib import PurePath
 from typing import Final
 
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.values import digest_of
 
 ONCE: Final = "once::"
 """The first part of the names of steps that happen once in an agent's life."""

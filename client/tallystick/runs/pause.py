@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from tallystick._model import convert
+from tallystick._model.digests import digest_of
 from tallystick._model.listings import PAUSES, LeaseInfo
 from tallystick._model.log import MAIN, Consistency
 from tallystick._rpc.calls import Calls
@@ -30,7 +31,6 @@ from tallystick.leases.lease import DEFAULT_TTL_S, Lease
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.runs.holder import holder_name, place_of
-from tallystick.runs.values import digest_of
 from tallystick.v1 import common_pb2, lease_pb2
 
 POLL_S: Final = 1.0

@@ -19,8 +19,7 @@ from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, encode
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
-from tallystick._model.owned_names import owned, owner_of
-from tallystick._model.question_names import prefix_of_questions
+from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._watch import current_revision, watch
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason

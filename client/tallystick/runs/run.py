@@ -15,6 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias, cast
 
 from tallystick._caller_thread import Submit, run_with_callbacks
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick.errors import Conflict, Invalid, Reason
@@ -25,7 +26,6 @@ from tallystick.runs.names import ONCE, call_name, ended_name
 from tallystick.runs.question import Question
 from tallystick.runs.scope import Scope
 from tallystick.runs.state import StepState
-from tallystick.runs.values import digest_of
 
 if TYPE_CHECKING:
     from tallystick.runs.asking import Asking

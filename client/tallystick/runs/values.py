@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import hashlib
 import inspect
 import types
 import typing
@@ -27,8 +26,6 @@ from tallystick.errors import Invalid, Reason
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-DIGEST_CHARS: Final = 16
-"""Length of a digest in names. A collision would need billions of different calls in one run."""
 
 _KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
 _JSON_TYPES: Final = frozenset({str, int, float, bool, None, type(None), dict, list, object, typing.Any})
@@ -60,12 +57,6 @@ def _with_text(value: JSON) -> JSON:
         with suppress(UnicodeDecodeError):
             return value.decode()
     return value
-
-
-def digest_of(value: JSON) -> str:
-    """Return a digest of a JSON value, which does not depend on the order of keys."""
-    text = dumps(value, orjson.OPT_SORT_KEYS)
-    return hashlib.sha256(text).hexdigest()[:DIGEST_CHARS]
 
 
 class Types:

@@ -9,8 +9,7 @@ from typing import Final
 from tallystick._agent_list import list_agents
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
-from tallystick._model.owned_names import owner_of
-from tallystick._model.question_names import prefix_of_questions
+from tallystick._model.owned_names import owner_of, prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick.errors import TallystickError

@@ -8,11 +8,10 @@ The rights to them are those to their owner. A pattern such as `t*` that matches
 
 from __future__ import annotations
 
-import hashlib
 from functools import lru_cache
 from typing import Final
 
-from tallystick._model.json import dumps
+from tallystick._model.digests import DIGEST_CHARS, digest_of
 from tallystick._model.listings import PAUSES, QUESTIONS
 from tallystick_node.access.permissions import Scope
 from tallystick_node.core.types import MAIN
@@ -20,30 +19,25 @@ from tallystick_node.core.types import MAIN
 OWNED: Final = (PAUSES, QUESTIONS)
 """Prefixes of the names that have an owner, sorted."""
 
-_DIGEST_CHARS: Final = 16
 _SCOPES_IN_MEMORY: Final = 1024
 
 
 def questions_prefix(agent: str) -> str:
     """Return the name prefix of an agent's questions."""
-    return f"{QUESTIONS}{_digest(agent)}/"
+    return f"{QUESTIONS}{digest_of(agent)}/"
 
 
 def pauses_prefix(agent: str, branch: str) -> str:
     """Return the name prefix of the leases that pause a log."""
-    return f"{PAUSES}{_digest([agent, branch or MAIN])}/"
+    return f"{PAUSES}{digest_of([agent, branch or MAIN])}/"
 
 
 def owned_prefix(name: str) -> str:
     """Return the start of a reserved name, up to the slash after its digest."""
-    return name[: len(QUESTIONS if name.startswith(QUESTIONS) else PAUSES) + _DIGEST_CHARS + 1]
+    return name[: len(QUESTIONS if name.startswith(QUESTIONS) else PAUSES) + DIGEST_CHARS + 1]
 
 
 @lru_cache(_SCOPES_IN_MEMORY)
 def prefixes_of_names(agents: Scope) -> frozenset[str]:
     """Return the prefixes of the questions and of the pauses of `main`, for the agents that a scope names in full."""
     return frozenset(prefix for name in agents.names for prefix in (questions_prefix(name), pauses_prefix(name, MAIN)))
-
-
-def _digest(value: object) -> str:
-    return hashlib.sha256(dumps(value)).hexdigest()[:_DIGEST_CHARS]

@@ -18,7 +18,7 @@ from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.log import Consistency, Mutation, Operation, OperationKind
 from tallystick._model.names import quote
-from tallystick._model.question_names import prefix_of_questions
+from tallystick._model.owned_names import prefix_of_questions
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations.langgraph import checkpoints, reading, values, writes
 from tallystick.integrations.langgraph.checkpoints import Serialized

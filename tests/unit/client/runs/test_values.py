@@ -16,7 +16,8 @@ import pytest
 from pydantic import BaseModel, Field
 
 from tallystick import Invalid
-from tallystick.runs.values import Types, digest_of, to_json
+from tallystick._model.digests import digest_of
+from tallystick.runs.values import Types, to_json
 
 
 class Colour(enum.Enum):
@@ -86,7 +87,8 @@ def test_a_value_that_contains_itself_is_refused() -> None:
 
 def test_digests_are_equal_in_every_process() -> None:
     program = (
-        "from tallystick.runs.values import digest_of, to_json;"
+        "from tallystick._model.digests import digest_of\n"
+        "from tallystick.runs.values import to_json;"
         "print(digest_of(to_json({'b': {'x', 'y', 'z', 'w'}, 'a': 1})))"
     )
     seen = {
