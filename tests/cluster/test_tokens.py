@@ -11,7 +11,7 @@ import pytest_asyncio
 import tallystick
 import tallystick.sync
 from tallystick import TLS, Consistency, Denied, MutationEvent, Reason, Unavailable, ops
-from tallystick.testing import eventually
+from tallystick.testing import LocalCluster, eventually
 from tests.cluster.harness_access import AccessCluster, grant
 from tests.cluster.harness_tokens import command, entries, new_token, replace_file
 
@@ -29,6 +29,13 @@ async def access_cluster(tmp_path_factory):
 @pytest_asyncio.fixture(loop_scope="module")
 async def cluster(access_cluster):
     return await access_cluster.begin()
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def unproxied(tmp_path):
+    """Proxies run on the test's event loop, and stop with it."""
+    async with AccessCluster(tmp_path / "one", node_ids=["a"], token_ports=True, contexts=False) as running:
+        yield running
 
 
 async def test_a_token_is_the_identity_and_the_client_keeps_its_addresses(cluster):
@@ -154,6 +161,48 @@ async def test_rotation_under_load_loses_nothing(cluster, tmp_path, source):
             watching.cancel()
         assert sorted(seen) == expected
         assert {name: (await client.agent(name).read()).state["n"] for name in written} == written
+
+
+async def test_a_step_that_blocks_the_event_loop_keeps_its_lease_through_a_rotation(unproxied, tmp_path):
+    old, new, file = new_token("ann", 6), new_token("ann"), tmp_path / "token"
+    await unproxied.set_rules(ANN, tokens=entries(old, new))
+    file.write_text(old.text)
+
+    def train():
+        file.write_text(new.text)
+        time.sleep(max(0, old.stored.expires_unix_ms / 1000 - time.time()) + 4)
+        return "trained"
+
+    async with unproxied.connect_with(file.read_text) as client:
+        agent = client.agent("trainer")
+        async with agent.lease(ttl_s=3) as lease:
+            assert await agent.step("train", train) == "trained"
+            assert (lease.is_held, lease.epoch) == (True, 1)
+
+
+async def test_a_function_that_fails_is_called_again(cluster):
+    token = new_token("ann")
+    await cluster.set_rules(tokens=entries(token))
+    results = [OSError(), OSError(), token.text]
+
+    def fetch():
+        if isinstance(result := results.pop(0), Exception):
+            raise result
+        return result
+
+    async with cluster.connect_with(fetch) as client:
+        assert (await client.access.whoami()).name == "ann"
+
+
+async def test_the_test_kit_makes_certificates_and_tokens():
+    def use():
+        with LocalCluster(1, token_ports=True).sync() as local, local.connect() as admin:
+            token, tls = local.new_token("planner"), TLS(ca=local.ca_file)
+            local.add_node("b")
+            with tallystick.sync.connect(local.token_endpoint("a"), tls=tls, token=token) as client:
+                return admin.access.whoami().name, client.access.whoami().name
+
+    assert await asyncio.to_thread(use) == ("admin", "planner")
 
 
 async def test_a_watch_ends_when_its_token_expires(cluster):

@@ -30,6 +30,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from tallystick import Client, Consistency
+from tallystick.testing.local_certificates import LocalCertificates
 from tallystick.testing.local_processes import TIMEOUT_S, LocalProcesses
 from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
@@ -52,6 +53,7 @@ class LocalCluster(LocalProcesses):
         nodes: number of nodes (named a, b, c, ...), or their names.
         folder: folder for data and logs, which is kept. None: a temporary folder, which is removed at the end.
         flags: further options of `tallystick serve` for all nodes.
+        token_ports: use TLS, and give each node a `token_endpoint`. `connect` then returns an administrator's client.
 
     Raises:
         ValueError: no nodes, more than `NODES_MAX`, or a duplicate name.
@@ -59,7 +61,12 @@ class LocalCluster(LocalProcesses):
     """
 
     def __init__(
-        self, nodes: int | Sequence[str] = 3, *, folder: Path | None = None, flags: Sequence[str] = ()
+        self,
+        nodes: int | Sequence[str] = 3,
+        *,
+        folder: Path | None = None,
+        flags: Sequence[str] = (),
+        token_ports: bool = False,
     ) -> None:
         count = nodes if isinstance(nodes, int) else len(nodes)
         if not 1 <= count <= NODES_MAX:
@@ -69,10 +76,15 @@ class LocalCluster(LocalProcesses):
             raise ValueError(f"names of nodes must be unique and not {CLIENTS!r}: {', '.join(node_ids)}")
         self._is_temporary = folder is None
         self._was_entered = False
+        folder = folder or Path(tempfile.gettempdir()) / f"tallystick-{uuid.uuid4().hex}"
+        certificates = self._certificates = LocalCertificates(folder / "certs") if token_ports else None
         super().__init__(
-            folder or Path(tempfile.gettempdir()) / f"tallystick-{uuid.uuid4().hex}",
+            folder,
             node_ids=node_ids,
             flags=flags,
+            node_flags=certificates and {node_id: certificates.flags(node_id) for node_id in node_ids},
+            tls=certificates and certificates.admin,
+            token_ports=token_ports,
         )
 
     async def __aenter__(self) -> Self:
@@ -82,6 +94,8 @@ class LocalCluster(LocalProcesses):
         # An existing temporary folder belongs to another program.
         self.folder.mkdir(mode=0o700, parents=not self._is_temporary, exist_ok=not self._is_temporary)
         try:
+            if self._certificates is not None:
+                await self._certificates.make(self.node_ids)
             return await super().__aenter__()
         except BaseException:
             self._remove_folder()
@@ -100,6 +114,22 @@ class LocalCluster(LocalProcesses):
         from tallystick.testing.sync_cluster import SyncLocalCluster
 
         return SyncLocalCluster(self)
+
+    @property
+    def ca_file(self) -> Path | None:
+        """The CA of the nodes, for `TLS(ca=...)`; None without `token_ports`."""
+        return None if self._certificates is None else self._certificates.ca
+
+    async def new_token(self, name: str) -> str:
+        """Return a new token of this identity. Raises `LocalClusterError` without `token_ports`.
+
+        Example:
+            token, tls = await cluster.new_token("planner"), TLS(ca=cluster.ca_file)
+            client = tallystick.connect(cluster.token_endpoint("a"), tls=tls, token=token)
+        """
+        if self._certificates is None:
+            raise LocalClusterError("the nodes have no ports for tokens: create the cluster with token_ports=True")
+        return await self._certificates.new_token(self.endpoints, name)
 
     def connect_beside(
         self, node_id: str, namespace: str = "demo", *, timeout_s: float = TIMEOUT_S, actor: str = ""
@@ -205,6 +235,9 @@ class LocalCluster(LocalProcesses):
         """
         if node_id == CLIENTS or len(self.nodes) >= NODES_MAX:
             raise ValueError(f"the maximum is {NODES_MAX} nodes, and none may be named {CLIENTS!r}")
+        if self._certificates is not None:
+            await self._certificates.make([node_id])
+            flags = (*self._certificates.flags(node_id), *flags)
         await super().add_node(node_id, flags=flags)
 
     # Faults of the network.

@@ -76,6 +76,19 @@ class SyncLocalCluster:
         """Return the address of a node for clients."""
         return self._inner.endpoint(node_id)
 
+    def token_endpoint(self, node_id: str) -> str:
+        """Return the address of a node for clients with a token. Raises `LocalClusterError` without `token_ports`."""
+        return self._inner.token_endpoint(node_id)
+
+    @property
+    def ca_file(self) -> Path | None:
+        """The CA of the nodes, for `TLS(ca=...)`; None without `token_ports`."""
+        return self._inner.ca_file
+
+    def new_token(self, name: str) -> str:
+        """Return a new token of this identity. Raises `LocalClusterError` without `token_ports`."""
+        return self._run(self._inner.new_token(name))
+
     def peer_endpoint(self, node_id: str) -> str:
         """Return the address of a node for other nodes."""
         return self._inner.peer_endpoint(node_id)
@@ -94,6 +107,7 @@ class SyncLocalCluster:
         return tallystick.sync.connect(
             [self.endpoint(node_id) for node_id in nodes or self.node_ids],
             namespace=namespace,
+            tls=self._inner._tls,  # noqa: SLF001
             consistency=consistency,
             timeout_s=timeout_s,
             actor=actor,

@@ -103,10 +103,13 @@ class IssuerKeys:
         except (OSError, ValueError, http.client.HTTPException) as error:
             problem = str(error)[:200] or type(error).__name__
             if problem != self.problem:
-                log.warning("jwt_keys cannot be read", extra={"event": "jwt_keys_failed", "why": problem})
+                log.warning("jwt_keys cannot be used", extra={"event": "jwt_keys_failed", "why": problem})
             self.problem = problem
             return
-        if self.problem or data is self._data:
+        if data is self._data and not self.keys:
+            why = f"it has no valid key for {', '.join(sorted(ALGORITHMS))}, so all JWTs are refused"
+            log.warning("jwt_keys cannot be used", extra={"event": "jwt_keys_failed", "why": why})
+        elif self.problem or data is self._data:
             log.info("read jwt_keys", extra={"event": "jwt_keys_read", "keys": len(self.keys)})
         self.problem = ""
 

@@ -20,6 +20,8 @@ from tallystick_node.access.authentication import Authenticator
 from tallystick_node.access.identity import Credentials
 from tallystick_node.access.jwt_keys import IssuerKeys, parse_keys
 from tallystick_node.access.jwt_verifier import JwtVerifier
+from tallystick_node.access.rules import Rules
+from tallystick_node.access.tokens import make_token
 from tests.cluster.harness_access import make_certs
 from tests.cluster.harness_issuer import AUDIENCE, ISSUER, SigningKey, key_set, serve_keys
 
@@ -165,6 +167,23 @@ async def test_keys_of_a_server_that_is_not_trusted_are_not_used(tmp_path, monke
         async with running(issuer.url) as node:
             assert "CERTIFICATE_VERIFY_FAILED" in node.keys.problem
             assert not node.keys.keys
+
+
+@pytest.mark.asyncio
+async def test_a_set_without_a_usable_key_is_logged(file, caplog):
+    file.write_text(json.dumps({"keys": [{**EC.jwk, "kty": "ec"}]}))
+    async with running(file):
+        assert [record.event for record in caplog.records] == ["jwt_keys_failed"]
+
+
+def test_a_static_token_expires_by_the_given_clock():
+    token, active, now_ms = make_token("ann", 1000), ActiveRules(), 999
+    active.update(1, Rules(tokens={token.token_id: token.stored}).encode())
+    authenticator = Authenticator(active, lambda: now_ms)
+    assert authenticator.identify(Credentials("bob", token.text)) == ("ann", f"token:{token.token_id}", (), 1000)
+    now_ms = 1000
+    with pytest.raises(Denied, match="expired"):
+        authenticator.identify(Credentials("bob", token.text))
 
 
 def test_keys_that_cannot_be_used_are_skipped():
