@@ -120,6 +120,11 @@ class Runner(Generic[Result]):
         return self._replica.group
 
     @property
+    def leading_commit_index(self) -> int | None:
+        """The commit index, if this node is the leader as far as it knows."""
+        return self._replica.kernel.commit_index if self._replica.kernel.is_leader else None
+
+    @property
     def may_be_read(self) -> bool:
         """Whether reads may use the state of this node; see `Replica.may_be_read`."""
         return self._replica.may_be_read

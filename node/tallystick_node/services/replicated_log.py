@@ -164,11 +164,17 @@ class ReplicatedLog:
     async def recheck_newest(self, timeout_s: float) -> None:
         """Check a client's call against all acknowledged access rules, before work that is no command of the log.
 
+        A leader that has applied what it has committed asks no majority: without one, it commits no change of members.
+
         Raises:
             Denied: they refuse it.
             Unavailable: this node cannot catch up with them.
         """
-        await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
+        committed = self._runner.leading_commit_index
+        if committed is not None and committed <= self._machine.applied_index:
+            _recheck()
+        else:
+            await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
 
     async def wait_begun(self, timeout_s: float) -> None:
         """Wait until this node has applied its first entry, and so knows which commands every member reads.

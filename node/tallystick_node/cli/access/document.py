@@ -67,7 +67,9 @@ def show(connection: Connection) -> None:
 @click.option("--force", is_flag=True, help="Also undo newer changes, add or remove tokens, and unblock names.")
 @connection_options
 def apply(connection: Connection, file: BinaryIO, *, force: bool) -> None:
-    """Replace the rules by those in FILE (- for standard input), and print what changed.
+    """Replace the rules by those in FILE, and print what changed.
+
+    FILE may be - for standard input.
 
     A file from `show` has a `revision`, and is refused if the rules have changed since. A file without one replaces the
     mode and the grants, but is refused if it would remove a token or unblock a name. A file without `tokens` or

@@ -42,10 +42,10 @@ def check(
     context: str | None,
     groups: tuple[str, ...],
 ) -> None:
-    """Say whether the rules give WHO a right; the exit code is 1 if not.
+    """Say whether the rules give WHO a right.
 
-    Without --agent or --context, the right must cover the whole NAMESPACE. The answer does not depend on the mode, or
-    on the setting access_admins of a node.
+    The exit code is 1 if not. Without --agent or --context, the right must cover the whole NAMESPACE. The answer does
+    not depend on the mode, or on the setting access_admins of a node.
     """
     need = _need(read_right(right), within, agent, context)
 
