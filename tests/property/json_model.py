@@ -63,6 +63,8 @@ def _leaf(current: Json, kind: int, value: Json) -> Json:
     """What the operation makes of the value that its path names."""
     if kind in {1, 7}:
         return value
+    if kind == 8:
+        return value if current is _ABSENT else current
     if kind == 3:
         return _patched(current, value)
     if kind == 4:

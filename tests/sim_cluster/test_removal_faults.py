@@ -105,7 +105,8 @@ def test_the_leader_is_killed_between_commit_and_answer(monkeypatch, command):
 
     async def scenario(cluster, client):
         def then_killed(database, entries):
-            is_wanted = any(type(each).__name__ == command for _, _, commands, _ in entries for each in commands)
+            applied = [getattr(each, "command", each) for _, _, commands, _ in entries for each in commands]
+            is_wanted = any(type(each).__name__ == command for each in applied)
             if is_wanted and not killed:
                 killed.append(leader)
                 asyncio.get_running_loop().call_soon(cluster.kill, leader)
