@@ -16,6 +16,8 @@ from tallystick.runs.pause import PauseLeases
 from tallystick.runs.questions import asking, prefix_of_questions, question_log
 from tallystick.v1 import common_pb2, lease_pb2, lease_pb2_grpc
 from tests.cluster.harness_access import AccessCluster, grant
+from tests.cluster.harness_wait import eventually
+from tests.unit.access.audit.helpers import lines
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -267,3 +269,15 @@ async def test_a_false_owner_pauses_nothing(cluster, who):
                 lease_pb2.AcquireLeaseRequest(agent=ref, holder="h", ttl_ms=1000)
             )
         assert refusal.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_the_audit_log_names_the_question_not_its_agent(tmp_path):
+    async with AccessCluster(tmp_path, node_ids=("a",), flags=["--audit"], contexts=False) as cluster:
+        async with cluster.connect() as admin:
+            await leave_open(admin, "ann")
+
+        async def appended():
+            return [line["names"] for line in lines(tmp_path / "a" / "audit") if line.get("call") == "Append"]
+
+        await eventually(appended, within_s=30, what="the line is written")
+        assert await appended() == [[question_log("ann", "q")]]

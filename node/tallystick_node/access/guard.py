@@ -245,7 +245,7 @@ class Admission:
         if self.stream is not None:
             self.stream.received += 1
             for need in needs:
-                self.stream.add_names(need.namespace, (need.pattern,) if need.pattern else ())
+                self.stream.add_names(need.namespace, (need.audited,) if need.audited else ())
         if (error := self._decide(needs)) is not None:
             self._refused = needs
             await self._refuse_unless_behind(error, needs)
@@ -385,5 +385,5 @@ def _named(needs: Sequence[Need]) -> tuple[str, list[str]]:
     return namespace, [
         pattern if need.namespace == namespace else f"{need.namespace} {pattern}"
         for need in needs
-        if (pattern := need.pattern)
+        if (pattern := need.audited)
     ]

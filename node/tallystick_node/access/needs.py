@@ -33,6 +33,7 @@ class Need(NamedTuple):
     Attributes:
         name: of an agent or a context, or a prefix of such names.
         instead: needs of which any one is enough in place of this one. A refusal does not name them.
+        asked_as: the name or pattern in the request, if the right is to another object, such as a question's agent.
     """
 
     right: Right
@@ -41,6 +42,7 @@ class Need(NamedTuple):
     kind: Kind = Kind.AGENT
     reach: Reach = Reach.NAME
     instead: tuple[Need, ...] = ()
+    asked_as: str = ""
 
     @classmethod
     def in_cluster(cls, right: Right) -> Need:
@@ -52,9 +54,14 @@ class Need(NamedTuple):
         """The agents or contexts as a grant names them; empty if it is about none."""
         return f"{self.name}*" if self.reach is Reach.PREFIX else self.name
 
+    @property
+    def audited(self) -> str:
+        """The name for the audit log; empty if there is none."""
+        return self.asked_as or self.pattern
+
     def is_met(self, permissions: Permissions) -> bool:
         """Return whether an identity with these permissions has the right."""
-        right, namespace, name, kind, reach, instead = self
+        right, namespace, name, kind, reach, instead, _ = self
         if reach is Reach.CLUSTER:
             return permissions.in_cluster(right)
         granted = permissions.in_namespace(right, namespace)

@@ -59,12 +59,14 @@ class _OfNamedOwner(Need):
 def need_for(need: Need, request: Any) -> Need:
     """Return the need of a request, or of a part of one, that may name a reserved agent or prefix."""
     if need.name.startswith(QUESTIONS):
-        return _for_question(need, request)
-    if need.name.startswith(OWNED):
-        return _for_pause(need, request)
-    if need.reach is Reach.PREFIX and need.right is Right.WRITE and QUESTIONS.startswith(need.name):
-        return need._replace(name="")  # a fork or checkpoint of this team has the questions of all agents
-    return need
+        found = _for_question(need, request)
+    elif need.name.startswith(OWNED):
+        found = _for_pause(need, request)
+    elif need.reach is Reach.PREFIX and need.right is Right.WRITE and QUESTIONS.startswith(need.name):
+        found = need._replace(name="")  # a fork or checkpoint of this team has the questions of all agents
+    else:
+        return need
+    return found._replace(namespace=need.namespace, asked_as=need.pattern)
 
 
 def _for_question(need: Need, request: Any) -> Need:
