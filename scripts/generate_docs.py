@@ -24,6 +24,9 @@ from tallystick import errors
 from tallystick._folder import limits as folder_limits
 from tallystick._rpc import call_limits
 from tallystick.errors import REASONS, TallystickError
+from tallystick_node.access import guard_limits, token_limits
+from tallystick_node.access import limits as access_limits
+from tallystick_node.access.audit import limits as audit_limits
 from tallystick_node.api import limits as api_limits
 from tallystick_node.backups import limits as backup_limits
 from tallystick_node.config.settings import SETTINGS, AnySetting
@@ -75,6 +78,7 @@ _DERIVED: Final = {
     "advertise_client_frames": "the host by which a client reaches this node, and the port in use",
     "client_frames_address": "the host of `client_address`, and a port that the system chooses",
     "advertise_peer_frames": "the host of `advertise_peer`, and the port in use",
+    "audit_folder": "`audit` in the data folder",
     "members": "this node alone",
     "peer_frames_address": "the host of `peer_address`, and a port that the system chooses",
     "tls_peer_ca": "`tls_ca`",
@@ -145,7 +149,7 @@ def _reason_rows() -> Iterator[tuple[str, ...]]:
 def _limits_page() -> str:
     lines = [
         NOTE.format(
-            source="limits.py of core, contexts, storage, peers, api and backups, consensus/settings.py and"
+            source="limits.py of core, contexts, storage, peers, api, access and backups, consensus/settings.py and"
             " consensus/cluster_time.py, in node/tallystick_node/"
         ),
         _LIMITS_HEAD,
@@ -173,6 +177,15 @@ def _limits_page() -> str:
         *_table(
             ("limit", "value", "applies to"), itertools.chain(_constant_rows(call_limits), _constant_rows(api_limits))
         ),
+        "",
+        "## Access control",
+        *_table(
+            ("limit", "value", "applies to"),
+            itertools.chain.from_iterable(map(_constant_rows, (access_limits, guard_limits, token_limits))),
+        ),
+        "",
+        "## Audit log",
+        *_table(("limit", "value", "applies to"), _constant_rows(audit_limits)),
         "",
         "## Backups",
         *_table(("limit", "value", "applies to"), _constant_rows(backup_limits)),
