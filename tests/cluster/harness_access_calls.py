@@ -122,7 +122,7 @@ class RawClient:
         while not (message := await self._shared.read()).results:
             port = int(message.frames.address.rpartition(":")[2])
             await open_frames(self._tcp, "127.0.0.1", port, message.frames.ticket, tls=tls, timeout_s=WAIT_S)
-            await self._frames.get()
+            await asyncio.wait_for(self._frames.get(), WAIT_S)
             self.ways.append(TCP)
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import shlex
 from types import SimpleNamespace
@@ -230,22 +231,46 @@ def test_no_command_is_suggested_for_a_name_that_is_not_valid(namespace, agent) 
     assert len(error.message) < 1000
 
 
+@pytest.mark.parametrize("name", ["Append", "Watch"])
+async def test_a_running_method_has_the_check_of_its_call(name) -> None:
+    node, outcomes = Node(), []
+
+    async def method(*_):
+        node.allow()
+        with pytest.raises(Denied):
+            RECHECK.get()()
+        outcomes.append("refused")
+        return b""
+
+    parse = getattr(state_pb2, f"{name}Request").FromString
+    make = grpc.unary_unary_rpc_method_handler if name == "Append" else grpc.unary_stream_rpc_method_handler
+    async with serving(node, "tallystick.v1.StateService", {name: make(method, parse)}) as channel:
+        await channel.unary_stream(f"/tallystick.v1.StateService/{name}")(b"", timeout=30).code()
+    assert outcomes == ["refused"]
+
+
+@contextlib.asynccontextmanager
+async def serving(node: Node, service: str, handlers: dict):
+    server = grpc.aio.server()
+    GuardedMethods(server, node.guard).add_registered_method_handlers(service, handlers)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with raw_channel(f"127.0.0.1:{port}") as channel:
+            yield channel
+    finally:
+        await server.stop(None)
+
+
 async def test_a_method_without_a_row_is_refused_even_without_rules() -> None:
     async def method(*_):
         pytest.fail("it ran")
 
-    server = grpc.aio.server()
     handlers = {
         "Unary": grpc.unary_unary_rpc_method_handler(method),
         "Sends": grpc.unary_stream_rpc_method_handler(method),
         "Both": grpc.stream_stream_rpc_method_handler(method),
     }
-    GuardedMethods(server, Node().guard).add_registered_method_handlers("new.Service", handlers)
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    try:
-        async with raw_channel(f"127.0.0.1:{port}") as channel:
-            refusals = await asyncio.gather(*(refusal(send_bytes(channel, f"/new.Service/{m}", b"")) for m in handlers))
-        assert refusals == [(grpc.StatusCode.PERMISSION_DENIED, Reason.DENIED)] * 3
-    finally:
-        await server.stop(None)
+    async with serving(Node(), "new.Service", handlers) as channel:
+        refusals = await asyncio.gather(*(refusal(send_bytes(channel, f"/new.Service/{m}", b"")) for m in handlers))
+    assert refusals == [(grpc.StatusCode.PERMISSION_DENIED, Reason.DENIED)] * 3
