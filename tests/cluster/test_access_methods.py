@@ -206,3 +206,13 @@ async def test_an_open_stream_ends_with_its_access(node, openings, method, how) 
         right = {"AppendStream": "write", "Backup": "backup"}.get(method, "read")
         why = {"blocked": "blocked", "token revoked": "unknown", "token expires": "expired"}.get(how)
         assert (await end_of(stream)).summary == (f"UNAUTHENTICATED {why}" if why else f"DENIED {right}")
+
+
+async def test_a_stream_ends_whose_first_response_is_still_being_sent(node, openings) -> None:
+    await node.cluster.set_rules(*ALL)
+    request = request_of("GetPayload", **openings["GetPayload"])
+    async with raw_client(node.cluster, node.cluster.endpoint(NODE), "granted") as caller:
+        stream = await caller.open("GetPayload", request)
+        await stream.initial_metadata()
+        await node.cluster.set_rules()
+        assert (await end_of(stream)).summary == "DENIED read"
