@@ -169,6 +169,7 @@ class NodeParts:
             catch_up=lambda timeout_s: self.authenticator.catch_up(
                 self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
             ),
+            has_tls=self._config.tls is not None,
         )
 
     def _publish(self, events: Sequence[Event], position: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 from collections.abc import AsyncIterator
 
 import grpc
@@ -253,3 +254,37 @@ async def test_a_node_that_cannot_audit_serves_only_its_status(cluster) -> None:
             return not (await ann.call("Append", write)).reason
 
         await eventually(works, within_s=WAIT_S, what="calls are served again")
+
+
+async def test_a_node_that_is_behind_forwards_no_change_of_members_unchecked(tmp_path) -> None:
+    async with AccessCluster(tmp_path, contexts=False, proxied=True) as cluster:
+        leader = await cluster.wait_for_leader()
+        behind, other = cluster.others(leader)
+        await cluster.set_rules(grant("ann", "operate"))
+        async with raw_client(cluster, cluster.nodes[behind].plan.client_address, "ann") as ann:
+            cluster.cut(leader, behind)  # the leader still hears from it
+            async with cluster.connect(nodes=[leader]) as admin:
+                await admin.access.set({"format": 1, "mode": "enforce"}, expected=(await admin.access.get()).revision)
+            removing = asyncio.create_task(ann.call("RemoveMember", request_of("RemoveMember", node_id=other)))
+            await asyncio.wait((removing,), timeout=0.3)  # time for a faulty node to forward it
+            cluster.heal()
+            assert (await removing).code
+        await cluster.wait_equal()
+        assert len((await cluster.status(leader)).members) == 3
+
+
+async def test_a_node_without_data_joins_by_itself_and_takes_the_rules(tmp_path) -> None:
+    async with AccessCluster(tmp_path, contexts=False, flags=["--auto-join"]) as cluster:
+        await cluster.wait_for_leader()
+        await cluster.set_rules()
+        await cluster.stop("c")
+        shutil.rmtree(tmp_path / "c")
+        await cluster.start("c")
+
+        async def has_joined() -> bool:
+            return "cluster_joined" in cluster.nodes["c"].log_text()
+
+        await eventually(has_joined, within_s=2 * WAIT_S, what="c joins")
+        await cluster.wait_equal()
+        async with raw_client(cluster, cluster.endpoint("c"), "ann") as ann:
+            assert (await ann.call("Status", request_of("Status"))).summary == "DENIED status"

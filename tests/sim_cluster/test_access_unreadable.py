@@ -16,7 +16,7 @@ def test_rules_of_a_newer_format_close_the_node() -> None:
         parts.access.update(99, b'{"format": 2, "mode": "off"}')
         assert parts.status.report().alarms == ["ACCESS_UNREADABLE"]
         async with cluster.connect(nodes=["b"]) as client:
-            with pytest.raises(Denied):
+            with pytest.raises(Denied, match="runs without TLS"):
                 await client.agent("x").read()
 
     with SimCluster(nodes=3, seed=3) as cluster:

@@ -36,6 +36,11 @@ CANCELLED: Final = "CANCELLED"
 """Result of a call whose client left, or whose deadline passed."""
 
 _NOBODY: Final = Permissions("", ())
+_NO_IDENTITY: Final = "this call needs an identity: connect with a client certificate or a token"
+_NO_TLS: Final = (
+    "this node runs without TLS, so no caller has an identity, which access rules need: start it with tls_ca, tls_cert "
+    "and tls_key (`tallystick certs` makes them). A store in a folder has no rules"
+)
 _FINAL: Final = ("none", "expired")
 """Values of `why` for which newer rules are not waited for."""
 
@@ -66,6 +71,7 @@ class Guard:
     Args:
         catch_up: returns when this node has applied all acknowledged rules. It is awaited before a refusal, so that a
             new grant or token works at once on every node.
+        has_tls: False changes the advice to callers without an identity.
 
     Attributes:
         refusals: counts and logs them.
@@ -79,7 +85,9 @@ class Guard:
         *,
         unix_ms: Callable[[], int] = _unix_ms,
         catch_up: Callable[[float], Awaitable[object]] | None = None,
+        has_tls: bool = True,
     ) -> None:
+        self.has_tls: Final = has_tls
         self.active: Final = active
         self.authenticator: Final = authenticator
         self.audit: Final = audit
@@ -165,7 +173,7 @@ class Principal:
         """Return the error with which enforced rules refuse these needs, or None. Raises as `granted`."""
         permissions = self.granted()
         if self.identity is None:
-            return unauthenticated("none", "this call needs an identity: connect with a client certificate or a token")
+            return unauthenticated("none", _NO_IDENTITY if self.guard.has_tls else _NO_TLS)
         if permissions.is_blocked:
             return unauthenticated("blocked", f"{self.identity.name!r} is blocked by the access rules")
         for need in needs:

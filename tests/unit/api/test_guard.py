@@ -245,7 +245,7 @@ async def test_a_running_method_has_the_check_of_its_call(name) -> None:
     parse = getattr(state_pb2, f"{name}Request").FromString
     make = grpc.unary_unary_rpc_method_handler if name == "Append" else grpc.unary_stream_rpc_method_handler
     async with serving(node, "tallystick.v1.StateService", {name: make(method, parse)}) as channel:
-        await channel.unary_stream(f"/tallystick.v1.StateService/{name}")(b"", timeout=30).code()
+        await send_bytes(channel, f"/tallystick.v1.StateService/{name}", b"")
     assert outcomes == ["refused"]
 
 
