@@ -82,8 +82,8 @@ class LocalCluster(LocalProcesses):
             folder,
             node_ids=node_ids,
             flags=flags,
-            node_flags=certificates and {node_id: certificates.flags(node_id) for node_id in node_ids},
-            tls=certificates and certificates.admin,
+            node_flags=None if certificates is None else {node_id: certificates.flags(node_id) for node_id in node_ids},
+            tls=None if certificates is None else certificates.admin,
             token_ports=token_ports,
         )
 
