@@ -63,6 +63,21 @@ async def test_a_new_key_works_at_once_and_unknown_ones_cause_no_more_requests(t
             assert issuer.requests == 2
 
 
+async def test_a_removed_key_ends_the_open_connections_of_its_tokens(tmp_path):
+    key, file = SigningKey("one"), tmp_path / "keys.json"
+    file.write_bytes(key_set(key))
+    async with node(tmp_path, file) as cluster, cluster.connect_with(key.sign()) as client:
+        start = await client.agent("a").append(ops.set("/n", 1))
+        await client.agent("a").append(ops.set("/n", 2))
+        events = client.watch(after=start.revision)
+        await anext(events)
+        file.write_bytes(key_set())
+        with pytest.raises(Denied, match="not in jwt_keys"):
+            await asyncio.wait_for(anext(events), 30)
+        with pytest.raises(Denied, match="not in jwt_keys"):
+            await client.agent("a").read()
+
+
 async def test_a_watch_outlives_its_short_lived_tokens(tmp_path):
     key, made = SigningKey("one"), []
     (tmp_path / "keys.json").write_bytes(key_set(key))

@@ -116,13 +116,13 @@ class Guard:
 
 
 class Principal:
-    """The caller on a connection. Its identity is kept until it expires or the rules change.
+    """The caller on a connection. Its identity is kept until it expires, or the rules or the keys for JWTs change.
 
     Attributes:
         identity: as last found; None if it never had one.
     """
 
-    __slots__ = ("_credentials", "_peer", "_permissions", "_position", "_source", "guard", "identity")
+    __slots__ = ("_credentials", "_keys", "_peer", "_permissions", "_position", "_source", "guard", "identity")
 
     def __init__(self, guard: Guard, credentials: Credentials, peer: str) -> None:
         self.guard = guard
@@ -130,7 +130,7 @@ class Principal:
         self._credentials = credentials
         self._peer = peer
         self._source = ""
-        self._position = -1
+        self._position = self._keys = -1
         self._permissions = _NOBODY
 
     @property
@@ -157,9 +157,9 @@ class Principal:
         if self._position != guard.active.position or (
             identity is not None
             and identity.expires_unix_ms is not None
-            and identity.expires_unix_ms <= guard.unix_ms()
+            and (identity.expires_unix_ms <= guard.unix_ms() or self._keys != guard.authenticator.keys_version)
         ):
-            self._position = -1
+            self._position, self._keys = -1, guard.authenticator.keys_version
             identity = self.identity = guard.authenticator.identify(self._credentials)
             self._permissions = _NOBODY if identity is None else guard.active.policy.permissions(identity)
             self._position = guard.active.position
