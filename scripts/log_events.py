@@ -21,6 +21,9 @@ LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 _LEVEL_OF: Final = {**{level: level for level in LEVELS}, "exception": "error"}
 
 MEANINGS: Final = {
+    "access_refused": "A call was refused. Equal refusals are logged once a minute, and at most 100 different ones",
+    "access_would_refuse": "In a dry run: a call was served that the rules would refuse; `why` has the command that "
+    "grants the right. Limited as `access_refused`",
     "access_unreadable": "This version cannot read the access rules at `position` (`why`): it serves only "
     "`access_admins`",
     "archive_bug": "A bug: an archive raised an unexpected error; the line has the traceback. Please report it",

@@ -44,6 +44,7 @@ RUN: Final = frozenset(
     {
         "status",
         "questions",
+        "access",
         "answer",
         "agent",
         "lease",
@@ -151,7 +152,7 @@ class Reader:
             case "yaml" if page.endswith("/kubernetes.md"):
                 pass  # tests/deploy renders it, and runs its nodes
             case "js":
-                urls = re.findall(r'WebsocketProvider\("ws://[^/"]+(/[^"]+)", "([^"]+)"', block.text)
+                urls = re.findall(r'WebsocketProvider\("wss?://[^/"]+(/[^"]+)", "([^"]+)"', block.text)
                 assert urls
                 assert all(room_of(f"{path}/{name}") for path, name in urls)
             case "json":

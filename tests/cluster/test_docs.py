@@ -29,7 +29,8 @@ PAGES: Final = (
 )
 TUTORIAL: Final = "docs/tutorials/agent-on-a-cluster.md"
 RECOVER: Final = "docs/operations/recover.md"
-TLS_PAGE: Final = "docs/operations/deploy.md"
+TLS_PAGES: Final = {"docs/operations/deploy.md": "\nann\n", "docs/operations/access.md": ""}
+"""Pages that need TLS, each with a part of its output."""
 RELEASED_EXAMPLES: Final = ROOT / "tests" / "released" / "examples.json"
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -46,7 +47,7 @@ def _endpoints(cluster):
     return ",".join(cluster.endpoint(node_id) for node_id in cluster.node_ids)
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page != TLS_PAGE and blocks(page)])
+@pytest.mark.parametrize("page", [page for page in PAGES if page not in TLS_PAGES and blocks(page)])
 async def test_every_example_of_a_page_runs(
     plain: Cluster, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,8 +55,9 @@ async def test_every_example_of_a_page_runs(
     await Reader(_endpoints(plain), tmp_path).run(page)
 
 
-async def test_every_example_of_the_page_about_tls_runs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("page", TLS_PAGES)
+async def test_every_example_of_a_page_with_tls_runs(
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     certs = tmp_path / "certs"
@@ -66,8 +68,8 @@ async def test_every_example_of_the_page_about_tls_runs(
             "TALLYSTICK_TLS_CERT": str(certs / "client-client.pem"),
             "TALLYSTICK_TLS_KEY": str(certs / "client-client-key.pem"),
         }
-        await Reader(_endpoints(cluster), tmp_path, environment).run(TLS_PAGE)
-    assert "\nann\n" in capsys.readouterr().out
+        await Reader(_endpoints(cluster), tmp_path, environment).run(page)
+    assert TLS_PAGES[page] in capsys.readouterr().out
 
 
 def _program(page: str, changes: Mapping[str, str]) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -105,3 +107,9 @@ def test_the_admins_of_a_node_stay_so_when_they_are_blocked_or_the_document_is_u
     end()
     active.update(0, b"")
     assert (changes, active.rules.mode, active.is_unreadable) == ([3, 5], Mode.OFF, False)
+
+
+def test_the_rule_sets_of_the_docs_are_valid():
+    page = (Path(__file__).parents[3] / "docs/operations/access.md").read_text(encoding="utf-8")
+    documents = re.findall(r'```json\n(\{"format".*?)```', page, re.DOTALL)
+    assert [parse_rules(each.encode()).mode for each in documents] == [Mode.ENFORCE] * 3
