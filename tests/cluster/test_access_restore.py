@@ -89,7 +89,7 @@ async def test_a_node_without_tls_says_why_it_serves_nobody(source, tmp_path):
     node.start()
     try:
         async with cluster.connect() as client:
-            with pytest.raises(Denied, match="identity"):
+            with pytest.raises(Denied, match="without TLS"):
                 await client.agent("a").read()
         assert '"access_without_tls"' in node.log_text()
     finally:
