@@ -58,6 +58,7 @@ FIGURES: Final = (
     Figure("folder_append_ratio", "folder: append over a commit in SQLite and two gRPC echoes", "x", 1),
     Figure("lease_append_ms", "append under a lease, one after another, p50", "ms"),
     Figure("lease_ratio", "append under a lease over one without, in turns", "x", 1.05),
+    Figure("access_ratio", "append with access rules and audit over one without, both with TLS, in turns", "x", 1.05),
     Figure("observing_ratio", "append that says another log was read over one that says nothing, in turns", "x"),
     Figure("observing_64_ratio", "the same, of 64 other logs", "x"),
     Figure("compare_ms", "which of two mutations happened before, p50", "ms"),

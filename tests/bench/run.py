@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.bench import (
+    access,
     applying,
     branches,
     causality,
@@ -58,6 +59,7 @@ REPEATED: Final = (
     Measure("append", writes.one_after_another),
     Measure("folder", folder_store.starts_and_appends),
     Measure("lease", leases.under_lease),
+    Measure("access", access.with_rules_and_audit),
     Measure("schema", schemas.appends_with_and_without),
     Measure("fork", branches.of_a_large_state),
     Measure("step", steps.one_after_another),
