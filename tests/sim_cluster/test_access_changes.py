@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from tallystick import Denied, Reason, Revision, TallystickError, Unavailable, ops
+from tallystick import Denied, Reason, Revision, TallystickError, Unavailable, Undecided, ops
 from tallystick._rpc.calls import AttemptError
 from tallystick.testing import SimCluster
 from tallystick.v1 import cluster_pb2, context_pb2, maintenance_pb2, state_pb2
@@ -259,3 +259,29 @@ def test_a_restored_cluster_has_the_rules_without_tokens_on_all_nodes():
     with SimCluster(nodes=3, seed=2, identity="admin") as cluster:
         restore_all(cluster, backup)
         cluster.run(look)
+
+
+@pytest.mark.parametrize("in_stream", [False, True])
+def test_a_committed_write_whose_answer_is_lost_is_not_reported_as_refused(in_stream):
+    async def scenario(cluster, _):
+        async def write():
+            if not in_stream:
+                return await agent.append(ops.set("/n", 2))
+            async with agent.stream() as stream:
+                return await (await stream.append(ops.set("/n", 2))).result()
+
+        async with cluster.connect(place="admins") as admin, cluster.connect(identity="ann") as ann:
+            await replace(admin, rules(ANN))
+            agent = ann.agent("a")
+            await agent.append(ops.set("/n", 1))
+            cluster.cut("a", "clients")
+            writing = asyncio.create_task(write())
+            await cluster.sleep(0.5)
+            await replace(admin, rules())
+            await cluster.sleep(4.0)
+            cluster.heal()
+            with pytest.raises(Undecided, match="lacks the right `write`"):
+                await writing
+            assert await seqs(admin.agent("a")) == [1, 2]
+
+    play(scenario, identity="admin")

@@ -78,14 +78,14 @@ class PendingAppend:
 class _Item:
     """A request without an answer, and the future for its answer."""
 
-    __slots__ = ("future", "pending", "request", "size_bytes", "was_sent")
+    __slots__ = ("future", "pending", "request", "size_bytes", "was_resent", "was_sent")
 
     def __init__(self, request: state_pb2.AppendRequest) -> None:
         self.request = request
         self.size_bytes = request.ByteSize()
         self.future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
         self.pending = PendingAppend(self.future)
-        self.was_sent = False
+        self.was_sent = self.was_resent = False
 
 
 class AppendStream:
@@ -273,7 +273,7 @@ class AppendStream:
             while True:
                 while self._sent < len(self._items):
                     item = self._items[self._sent]
-                    item.was_sent = True
+                    item.was_resent, item.was_sent = item.was_sent, True
                     self._sent += 1
                     self._unanswered.set()
                     await call.write(item.request)
@@ -318,7 +318,11 @@ class AppendStream:
         failure = Failure(error, maybe_applied=isinstance(error, Undecided | Corrupt))
         if not failure.is_final:
             raise AttemptError(failure)
-        self._reject(self._take(), error)
+        item = self._take()
+        if isinstance(error, Denied) and item.was_resent:  # the node has not looked for the earlier attempt
+            metadata = {**error.metadata, "idempotency_key": item.request.idempotency_key}
+            error = Undecided(f"an earlier attempt may have been applied; now: {error.message}", metadata=metadata)
+        self._reject(item, error)
 
     def _take(self) -> _Item:
         item = self._items.popleft()
