@@ -105,6 +105,7 @@ if TYPE_CHECKING:
         Role,
     )
     from tallystick._rpc.tls import TLS
+    from tallystick.access import Access, AccessRules, Caller
     from tallystick.agents.agent import Agent
     from tallystick.agents.append_stream import AppendStream, PendingAppend
     from tallystick.agents.supervisor import Supervisor, supervise
@@ -140,6 +141,7 @@ _SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "steps"
 _NAMES: Final = {
     "_client": ("Client", "connect"),
     "_members": ("Members",),
+    "access": ("Access", "AccessRules", "Caller"),
     "_model.cursor": ("Cursor",),
     "_model.events": (
         "BranchDeletedEvent",
@@ -253,6 +255,8 @@ def __dir__() -> list[str]:
 __all__ = [
     "JSON",
     "TLS",
+    "Access",
+    "AccessRules",
     "Agent",
     "AgentInfo",
     "AlreadyExists",
@@ -260,6 +264,7 @@ __all__ = [
     "Appended",
     "BranchDeletedEvent",
     "BranchInfo",
+    "Caller",
     "CausalRelation",
     "ChangeKind",
     "ChangedContext",

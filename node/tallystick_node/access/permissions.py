@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -126,7 +127,7 @@ class Policy:
 
     def __init__(self, rules: Rules, admins: Iterable[str] = ()) -> None:
         self._admins = frozenset(admins)
-        self._blocked = frozenset(rules.blocked)
+        self._blocked = frozenset(map(_composed, rules.blocked))
         self._grants: dict[str, list[Grant]] = defaultdict(list)
         for grant in rules.grants:
             for name in grant.to:
@@ -141,6 +142,11 @@ class Policy:
         names = (name, *groups)
         if not self._admins.isdisjoint(names):
             return Permissions(name, [Grant((name,), (Right.ADMIN,))])
-        if not self._blocked.isdisjoint(names):
+        if not self._blocked.isdisjoint(map(_composed, names)):
             return Permissions(name, [], is_blocked=True)
         return Permissions(name, [grant for each in (*names, ANYONE) for grant in self._grants.get(each, ())])
+
+
+def _composed(name: str) -> str:
+    """Systems write accents in two ways. A block covers both, since nobody would notice that it misses."""
+    return unicodedata.normalize("NFC", name)

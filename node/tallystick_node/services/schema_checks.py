@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from tallystick.errors import Denied, Invalid, Overloaded, Reason, Refused, Unavailable, Undecided
 from tallystick.v1 import state_pb2
+from tallystick_node.access.active_rules import RevokedInGroupError
 from tallystick_node.core import schemas
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.editable_state import EditableState
@@ -100,6 +101,9 @@ class SchemaChecks:
                 raise Undecided(
                     f"{len(done)} of {len(asked)} mutations were committed, then: {error.message}"
                 ) from error
+            raise
+        except RevokedInGroupError as revoked:
+            revoked.is_partly_committed = bool(done)
             raise
         return done
 

@@ -113,3 +113,8 @@ def test_the_rule_sets_of_the_docs_are_valid():
     page = (Path(__file__).parents[3] / "docs/operations/access.md").read_text(encoding="utf-8")
     documents = re.findall(r'```json\n(\{"format".*?)```', page, re.DOTALL)
     assert [parse_rules(each.encode()).mode for each in documents] == [Mode.ENFORCE] * 3
+
+
+@pytest.mark.parametrize(("blocked", "name"), [("zo\u00eb", "zoe\u0308"), ("zoe\u0308", "zo\u00eb")])
+def test_a_block_covers_both_ways_to_write_an_accent(blocked, name):
+    assert Policy(parse(blocked=[blocked])).permissions(Identity(name)).is_blocked

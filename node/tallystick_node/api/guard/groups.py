@@ -6,15 +6,11 @@ from collections.abc import Hashable, Sequence
 from typing import Any, cast
 
 from tallystick.errors import Denied, Reason, TallystickError, Undecided
-from tallystick_node.access.active_rules import RECHECK
+from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Principal, Requirement
 from tallystick_node.api.call_methods import Together
 from tallystick_node.api.calls import Context
-
-
-class _RevokedError(Exception):
-    """New rules refuse some calls of a group. No `TallystickError`, which a method may take for one call's result."""
 
 
 def guard_together(name: str, requirement: Requirement, together: Together) -> Together:
@@ -46,6 +42,7 @@ class _Group:
         self._contexts = contexts
         self._results: list[Any] = [None] * len(calls)
         self._running: list[int] = []
+        self._is_partly_committed = False
 
     async def serve(self) -> list[Any]:
         """Return a response or an error for each call."""
@@ -74,7 +71,8 @@ class _Group:
             results = await self._together.handle(
                 [self._requests[at] for at in running], [self._contexts[at] for at in running]
             )
-        except _RevokedError:
+        except RevokedInGroupError as revoked:
+            self._is_partly_committed |= revoked.is_partly_committed
             self._end_unrepeatable()
             return
         except TallystickError as error:
@@ -92,12 +90,14 @@ class _Group:
             except Denied as error:
                 self._results[at], is_revoked = error, True
         if is_revoked:
-            raise _RevokedError
+            raise RevokedInGroupError
 
     def _end_unrepeatable(self) -> None:
         """Keep the calls that can be handled again. A group may be several proposals, of which some are committed."""
         for at in self._running:
-            if self._results[at] is None and getattr(self._requests[at], "idempotency_key", None) == "":
+            if self._is_partly_committed and isinstance(self._results[at], Denied):
+                self._results[at] = Undecided(f"the write may have been committed; then: {self._results[at].message}")
+            elif self._results[at] is None and getattr(self._requests[at], "idempotency_key", None) == "":
                 self._results[at] = Undecided(
                     "the access rules changed during this write, which has no idempotency key"
                 )
