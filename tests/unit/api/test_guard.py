@@ -14,7 +14,7 @@ import pytest
 from tallystick.errors import Denied, NoLeader, Reason, Undecided
 from tallystick.v1 import state_pb2
 from tallystick_node.access import guard_limits
-from tallystick_node.access.active_rules import RECHECK, ActiveRules, without_recheck
+from tallystick_node.access.active_rules import RECHECK, ActiveRules, RevokedInGroupError, without_recheck
 from tallystick_node.access.guard import Admission, Guard
 from tallystick_node.access.identity import Credentials, Identity
 from tallystick_node.access.needs import Need, Reach, denied, grant_command
@@ -37,7 +37,7 @@ class Node:
 
     def __init__(self, admins=(), **options) -> None:
         self.active, self.now_ms = ActiveRules(admins), 10**12
-        authenticator = SimpleNamespace(identify=self._identify)
+        authenticator = SimpleNamespace(identify=self._identify, keys_version=0)
         self.guard = Guard(self.active, authenticator, unix_ms=lambda: self.now_ms, **options)
 
     @staticmethod
@@ -199,6 +199,21 @@ async def test_a_group_goes_on_without_a_caller_who_is_revoked_meanwhile() -> No
     results = await group.serve(request("ann"), request("bob"), request("cy"), request("di", key=""))
     assert results == ["ann", Denied, "cy", Undecided]
     assert group.attempts == [["ann", "bob", "cy", "di"], ["ann", "cy"]]
+
+
+async def test_a_revoked_call_of_a_group_that_is_partly_committed_is_not_reported_as_refused() -> None:
+    class PartlyCommitted(Group):
+        async def _handle(self, requests, contexts):
+            try:
+                return await super()._handle(requests, contexts)
+            except RevokedInGroupError as revoked:
+                revoked.is_partly_committed = True
+                raise
+
+    node = Node()
+    node.allow("ann", "bob")
+    group = PartlyCommitted(node, then_allowed=("ann",))
+    assert await group.serve(request("ann"), request("bob"), request("cy")) == ["ann", Undecided, Denied]
 
 
 # Refusals
