@@ -27,6 +27,8 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NAMES = sorted(path.parent.name for path in HERE.glob("*/versions.toml"))
 BOTH_IN_CI = ("langgraph",)
+RELEASED_UNTIL = "2026-12-25"
+"""Later releases of the frameworks' own dependencies are not installed either. Move it with the newest versions."""
 AT_ONCE = 2
 NO_TESTS = 5  # exit code of pytest
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")
@@ -51,6 +53,7 @@ def install(name, versions):
         packages = ["--upgrade", *wanted["newest"]]
     else:
         packages = [f"{package}=={version}" for package, version in wanted[versions].items()]
+        packages += ["--exclude-newer", RELEASED_UNTIL]
     project = ["-e", f"{ROOT}[{wanted['extra']}]"]
     command = [*uv, "pip", "install", "--python", python, *project, *packages, *tools, *wanted.get("tests", ())]
     subprocess.run(command, check=True)

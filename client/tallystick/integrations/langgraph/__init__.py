@@ -2,7 +2,7 @@
 
 from tallystick.integrations._versions import requires
 
-with requires("langgraph", {"langgraph": ("1.2.0", "1.3.4"), "langgraph-checkpoint": ("4.1.0", "4.4.1")}):
+with requires("langgraph", {"langgraph": ("1.2.0", "1.3.6"), "langgraph-checkpoint": ("4.1.0", "4.4.2")}):
     from tallystick.integrations.langgraph.effects import aonce, once
     from tallystick.integrations.langgraph.moving import acopy_threads, copy_threads
     from tallystick.integrations.langgraph.saver import TallystickSaver
