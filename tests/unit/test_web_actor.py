@@ -21,7 +21,8 @@ async def test_the_san_counts_then_the_cn_and_never_the_query(tmp_path: Path, na
 
     file = tmp_path / "all.pem"
     file.write_bytes(b"".join(self_signed(0, *names)))
-    async with serve(answer, "127.0.0.1", 0, ssl=_ssl(TLSConfig(*[file] * 6)), open_timeout=60) as server:
+    context = _ssl(TLSConfig(*[file] * 6), needs_certificate=True)
+    async with serve(answer, "127.0.0.1", 0, ssl=context, open_timeout=60) as server:
         url = f"wss://127.0.0.1:{server.sockets[0].getsockname()[1]}/?actor=other"
         async with connect(url, ssl=ssl_context(TLS(file, file, file)), proxy=None, open_timeout=60) as client:
             assert await client.recv() == actor
