@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,9 @@ from cryptography.x509.oid import NameOID
 from tallystick_node.access.identity import Identity, certificate_name
 from tallystick_node.access.permissions import Policy
 from tallystick_node.access.rules import CLUSTER_RIGHTS, Mode, Right, parse_rules
+from tests.cluster.harness_access import AccessCluster
 from tests.cluster.harness_backup import tallystick
+from tests.cluster.harness_docs import Reader
 from tests.deploy.kubernetes import MANIFESTS, pod_template, render
 
 DEPLOY = MANIFESTS.parent
@@ -55,3 +58,24 @@ async def test_services_have_the_rights_of_their_certificates(file: str, needed:
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     common = [each.value for each in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     assert rights(certificate_name(names.get_values_for_type(x509.DNSName), common)) == {needed}
+
+
+async def test_the_commands_of_pods_and_backups_work_under_the_rules(tmp_path: Path) -> None:
+    async with AccessCluster(tmp_path / "cluster") as cluster:
+        endpoints = ",".join(map(cluster.endpoint, cluster.node_ids))
+
+        async def run(identity: str, *words: str) -> str:
+            cert, key = cluster.certificate(identity)
+            files = {"CA": cluster.certs / "ca.pem", "CERT": cert, "KEY": key}
+            reader = Reader(endpoints, tmp_path, {f"TALLYSTICK_TLS_{name}": str(path) for name, path in files.items()})
+            return await reader.command(sys.executable, "-m", "tallystick_node.cli", *words, within_s=90)
+
+        await cluster.set_rules(*RULES.to_json()["grants"])
+        await run("operator", "access", "apply", str(DEPLOY / "access.json"))
+        leader = await cluster.wait_for_leader()
+        await run("tallystick-nodes", "member", "transfer-leadership", "--from", leader)
+        assert await cluster.wait_for_leader() != leader
+        await run("backup", "backup", "backup.tar")
+        assert (tmp_path / "backup.tar").stat().st_size
+        with pytest.raises(AssertionError, match="lacks the right `backup`"):
+            await run("tallystick-nodes", "backup", "other.tar")

@@ -18,3 +18,12 @@ SCOPES_IN_MEMORY: Final = 256
 
 RECHECKS: Final = 16
 """Attempts at a command while the rules change between its check and its commit."""
+
+RANGES_AT_ONCE: Final = 50
+"""Ranges of names that a filtered listing reads before other calls are served."""
+
+FILTERS_IN_MEMORY: Final = 1024
+"""Sets of visible names that are kept ready for listings and watches."""
+
+ASKERS_IN_MEMORY: Final = 10_000
+"""Agents whose names are kept by their digests, to filter questions."""

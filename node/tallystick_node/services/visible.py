@@ -15,10 +15,11 @@ import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import Final, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from tallystick._model.listings import QUESTIONS
 from tallystick.errors import NotFound
+from tallystick_node.access.limits import ASKERS_IN_MEMORY, FILTERS_IN_MEMORY, RANGES_AT_ONCE
 from tallystick_node.access.owned_names import OWNED, owned_prefix, prefixes_of_names, questions_prefix
 from tallystick_node.access.permissions import Permissions, Scope
 from tallystick_node.access.rules import Right
@@ -42,14 +43,6 @@ Rights: TypeAlias = Callable[[], Permissions | None]
 
 Narrow: TypeAlias = Callable[[NameRange], NameRange]
 """Returns the first visible part of a range. All names before its end are dealt with; it may be empty."""
-
-RANGES_AT_ONCE: Final = 50
-"""Ranges of names that a listing reads before other calls are served."""
-
-ASKERS_IN_MEMORY: Final = 10_000
-"""Agents whose names are kept by their digests, to filter questions."""
-
-_SCOPES_IN_MEMORY: Final = 1024
 
 
 def unrestricted() -> None:
@@ -212,13 +205,13 @@ def _first_of(ranges: Sequence[NameRange], rest: NameRange) -> NameRange:
     return rest.cut(*ranges[at]) if at < len(ranges) else rest.cut(first=rest.end)
 
 
-@lru_cache(_SCOPES_IN_MEMORY)
+@lru_cache(FILTERS_IN_MEMORY)
 def _ranges(scope: Scope) -> Sequence[NameRange]:
     """Return the names of a scope as sorted, disjoint ranges."""
     return sorted([*map(NameRange.of_name, scope.names), *map(NameRange.with_prefix, scope.prefixes)])
 
 
-@lru_cache(_SCOPES_IN_MEMORY)
+@lru_cache(FILTERS_IN_MEMORY)
 def _agent_ranges(scope: Scope) -> Sequence[NameRange]:
     """Return the ranges of a scope without the reserved names, unless it has all agents."""
     ranges = _ranges(scope)
@@ -228,6 +221,6 @@ def _agent_ranges(scope: Scope) -> Sequence[NameRange]:
     return ranges
 
 
-@lru_cache(_SCOPES_IN_MEMORY)
+@lru_cache(FILTERS_IN_MEMORY)
 def _question_ranges(*scopes: Scope) -> Sequence[NameRange]:
     return sorted({NameRange.with_prefix(questions_prefix(name)) for scope in scopes for name in scope.names})
