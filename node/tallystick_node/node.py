@@ -29,6 +29,7 @@ from tallystick_node.data_folder import DataFolder, open_data, root_cause
 from tallystick_node.host import Host
 from tallystick_node.joining.calls import serve_join
 from tallystick_node.joining.empty_node import EmptyNode, Start
+from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, listen
 from tallystick_node.peers.identity import LogEnd
 from tallystick_node.peers.refusals import OtherMethods
@@ -178,12 +179,15 @@ class Node:
         """Stop the node once a majority of the other voters reports that it was removed.
 
         A node in term 0 has not joined yet and keeps waiting: the reports may be about a removed node of the same name.
+        Peers forget removed nodes when they restart, so "unknown" counts too if this node's log ends with its removal.
         """
-        if self._parts.replica.kernel.term == 0:
+        replica, links, node_id, config = self._parts.replica, self._parts.links, self._config.node_id, self._config
+        if replica.kernel.term == 0:
             return
-        others = self._parts.replica.members.without(self._config.node_id)
-        if others.is_majority(self._parts.links.removed_by):
-            node_id, config = self._config.node_id, self._config
+        reporting = links.removed_by
+        if node_id in replica.decided_members.node_ids and node_id not in replica.members.node_ids:
+            reporting |= links.refused_by(Refusal.UNKNOWN_NODE)
+        if replica.members.without(node_id).is_majority(reporting):
             self._fail(
                 Removed(
                     f"node {node_id} is no longer a member of cluster {config.cluster_id}. To add it again, run "

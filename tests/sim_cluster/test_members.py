@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from tallystick import ops
@@ -65,4 +67,33 @@ def test_members_are_listed_though_a_node_has_no_leader() -> None:
                 assert len(await client.members.list()) == 3
 
     with SimCluster(nodes=3) as cluster:
+        cluster.run(scenario)
+
+
+def test_a_removed_node_stops_though_the_others_have_restarted_and_forgotten_it() -> None:
+    """It has its removal in its log, but never learns of the commit. Watches on it would wait for ever."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        leader = await cluster.wait_for_leader()
+        removed, other = cluster.others(leader)
+        async with cluster.connect() as client:
+            await client.agent("x").append(ops.set("/n", 1))
+            await cluster.wait_equal()
+            cluster.partition([leader, removed], [other])
+            removal = asyncio.ensure_future(client.members.remove(removed))
+            replica = cluster.nodes[removed]._node._parts.replica
+            while removed in replica.members.node_ids:
+                await cluster.sleep(0.0001)
+            cluster.heal()
+            cluster.partition([leader, other], [removed])
+            await removal
+        cluster.kill(leader, other)
+        await cluster.start(leader, other)
+        await cluster.wait_for_leader(among=[leader, other])
+        assert cluster.nodes[removed].is_up
+        cluster.heal()
+        await cluster.sleep(5.0)
+        assert not cluster.nodes[removed].is_up
+
+    with SimCluster(nodes=3, seed=1) as cluster:
         cluster.run(scenario)

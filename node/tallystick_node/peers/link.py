@@ -55,7 +55,7 @@ class PeerLink:
     Args:
         queue: queue for messages; None: one of the default size.
         counters: counters to continue; None: new ones.
-        on_removed: called with the peer's id each time that it reports this node as removed.
+        on_removed: called with the peer's id each time that it reports this node as removed or unknown.
         on_status: called with the peer's status when it accepts the link.
         host: opens the connection.
         version: returns the minor peer version that the cluster uses.
@@ -274,8 +274,8 @@ class PeerLink:
         self.refusal = self._refusal
         if self._refusal is Refusal.REMOVED:
             self.is_removed = True
-            if self._on_removed is not None:
-                self._on_removed(self.peer_id)
+        if self._refusal in (Refusal.REMOVED, Refusal.UNKNOWN_NODE) and self._on_removed is not None:
+            self._on_removed(self.peer_id)
         if why != self._last_failure:
             self._last_failure = why
             extra = {"event": "peer_unreachable", "peer_id": self.peer_id, "endpoint": self.endpoint, "why": why}

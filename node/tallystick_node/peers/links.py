@@ -31,7 +31,7 @@ class PeerLinks:
         members: peer endpoints (`host:port`) by node id. This node's own is ignored.
         credentials: certificates; None: links run without TLS.
         receiver: gets notified of connected and broken links, on the event loop.
-        on_removed: called on the event loop with a peer's id when it reports that this node is no longer a member;
+        on_removed: called on the event loop with a peer's id when it reports that this node is not a member;
             about once a second while that continues.
         on_status: called with a peer's status when it accepts a link.
         host: opens the connections.

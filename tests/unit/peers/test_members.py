@@ -186,7 +186,7 @@ async def test_an_unknown_node_is_not_told_that_it_was_removed() -> None:
                 logged = await log.until("cannot connect to a peer")
                 assert logged["why"] == "PERMISSION_DENIED: Node a is not a member of the cluster of b."
                 assert links.removed_by == frozenset()
-        assert recorder.changes == []
+        assert set(recorder.changes) == {("removed", "b")}  # the node then checks its own log
 
 
 async def test_a_member_that_lost_its_folder_is_refused_until_it_was_replaced() -> None:
