@@ -275,13 +275,14 @@ class Node:
                 is_full, failure = False, ""
 
     async def _look_around(self) -> None:
-        """Refuse writes before the disk is full, log alarms of clocks and certificates, and update the health check."""
+        """Refuse writes before the disk is full, log alarms, and update the health check and the links."""
         while True:
             free_bytes = self._host.files.free_bytes(self._config.data_folder)
             self._parts.time.log_alarms()
             self._parts.replica.accepts_writes = free_bytes >= self._config.disk_reserve_bytes
             await self._parts.clients.set_serving(self._parts.status.is_serving())
             self._parts.certificates.log_new_alarms()
+            self._parts.directory.look_at_removals(self._parts.replica.decided_members)
             await asyncio.sleep(_LOOK_EVERY_S)
 
 

@@ -3,14 +3,20 @@
 These are the members in its log and, without a leader, also those that peers report. A node that was disconnected while
 the members changed may know none of the current ones as such, nor the leader, and learns their addresses from the first
 peer that accepts its link. Reported nodes do not count as members.
+
+A removal that stays uncommitted may have been dropped by a newer leader, which may be the very node that it removes. So
+that node gets links again after a while.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import Final, Protocol
 
 from tallystick_node.consensus.members import Members
+
+STALLED_LOOKS: Final = 12
+"""Calls of `look_at_removals` after which the node of an uncommitted removal gets links again."""
 
 
 class LinkTargets(Protocol):
@@ -51,12 +57,14 @@ class PeerDirectory:
         self._also_notify = also
         self._has_leader = has_leader
         self._strangers: dict[str, str] = {}
+        self._not_yet_removed: dict[str, str] = {}
+        self._looks = 0
 
     @property
     def endpoints(self) -> dict[str, str]:
         """Peer endpoints by node id."""
         known = {member.node_id: member.peer_endpoint for member in self._members.all}
-        return {**self._strangers, **known}
+        return {**self._strangers, **self._not_yet_removed, **known}
 
     def update(self, members: Members) -> None:
         """Set the members from the log. Reported nodes are forgotten once these change.
@@ -77,6 +85,17 @@ class PeerDirectory:
         }
         if strangers and strangers != self._strangers and not self._has_leader():
             self._strangers = strangers
+            self._update_targets()
+
+    def look_at_removals(self, committed: Members) -> None:
+        """Connect to the nodes whose removal has long been uncommitted. Call it regularly."""
+        pending = {
+            each.node_id: each.peer_endpoint for each in committed.all if self._members.get(each.node_id) is None
+        }
+        self._looks = self._looks + 1 if pending else 0
+        stalled = pending if self._looks >= STALLED_LOOKS else {}
+        if stalled != self._not_yet_removed:
+            self._not_yet_removed = stalled
             self._update_targets()
 
     def _update_targets(self) -> None:
