@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.peers.directory import PeerDirectory
+from tallystick_node.peers.directory import STALLED_LOOKS, PeerDirectory
 
 
 class Told:
@@ -69,3 +69,14 @@ def test_the_same_members_once_more_keep_the_strangers() -> None:
     roster.add_reported_members(members("a", "b", "d"))
     roster.update(members("a", "b"))
     assert told.heard == {"a", "b", "d"}
+
+
+def test_a_node_whose_removal_stays_uncommitted_is_linked_again_until_it_is_committed() -> None:
+    directory, told = make(members("a", "b"), has_leader=True)
+    directory.update(members("b"))
+    for _ in range(STALLED_LOOKS):
+        assert told.heard == {"b"}
+        directory.look_at_removals(members("a", "b"))
+    assert told.heard == set(told.linked) == {"a", "b"}
+    directory.look_at_removals(members("b"))
+    assert told.heard == set(told.linked) == {"b"}
