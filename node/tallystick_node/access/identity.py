@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from tallystick_node.access import limits
+from tallystick_node.core.limits import ACTOR_BYTES
 
 CERTIFICATE: Final = "certificate"
 CLIENT_SUFFIX: Final = ".client.tallystick"
@@ -29,6 +30,11 @@ class Identity(NamedTuple):
     by: str = CERTIFICATE
     groups: tuple[str, ...] = ()
     expires_unix_ms: int | None = None
+
+    @property
+    def actor(self) -> str:
+        """The name, cut to the size that is stored with a write."""
+        return self.name.encode(errors="replace")[:ACTOR_BYTES].decode(errors="ignore")
 
 
 class Credentials(NamedTuple):

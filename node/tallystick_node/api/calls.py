@@ -19,11 +19,9 @@ from google.rpc.status_pb2 import Status
 
 from tallystick.errors import ERROR_DOMAIN, REASONS, Overloaded, TallystickError
 from tallystick_node.access.guard import Principal
-from tallystick_node.access.identity import CERTIFICATE
+from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX
 from tallystick_node.access.permissions import Permissions
 from tallystick_node.api.revisions import History, revisions_are_of
-from tallystick_node.core.limits import ACTOR_BYTES
-from tallystick_node.peers.identity import CLIENT_SUFFIX
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +95,7 @@ def actor(context: Context, claimed: str) -> str:
     """Return the client's name from its token or its certificate, or `claimed` if it has neither."""
     caller = principal(context)
     if caller is not None and caller.identity is not None and caller.identity.by != CERTIFICATE:
-        return caller.identity.name.encode(errors="replace")[:ACTOR_BYTES].decode(errors="ignore")
+        return caller.identity.actor
     for name in context.auth_context().get("x509_subject_alternative_name", ()):
         text = bytes(name).decode("ascii", "replace")
         if text.endswith(CLIENT_SUFFIX):

@@ -125,10 +125,6 @@ def too_old(node_id: str, version: int, needed: int) -> str:
     )
 
 
-CLIENT_SUFFIX: Final = ".client.tallystick"
-"""End of the name in a client's certificate."""
-
-
 def certificate_name(node_id: str) -> str:
     """Return the DNS name that a node's certificate must contain."""
     return f"{node_id}.node.tallystick"

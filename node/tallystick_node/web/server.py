@@ -28,7 +28,7 @@ from tallystick.errors import Reason, TallystickError
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Principal
-from tallystick_node.access.identity import CERTIFICATE, Credentials
+from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX, Credentials
 from tallystick_node.access.needs import Need
 from tallystick_node.access.permissions import Kind
 from tallystick_node.access.rules import Right
@@ -39,8 +39,6 @@ from tallystick_node.contexts.yjs.connection import close_code, refuse
 from tallystick_node.contexts.yjs.messages import BadMessageError
 from tallystick_node.contexts.yjs.refusals import RecentRefusals
 from tallystick_node.contexts.yjs.room import Rooms
-from tallystick_node.core.limits import ACTOR_BYTES
-from tallystick_node.peers.identity import CLIENT_SUFFIX
 from tallystick_node.web.credentials import SUBPROTOCOL, name_in, take_token
 from tallystick_node.web.guarded_room import GuardedRoom
 
@@ -285,7 +283,7 @@ def _author(socket: _Connection, request: Request) -> str:
     identity = socket.caller.identity
     if identity is None or identity.by == CERTIFICATE:
         return _actor(socket, request)
-    return identity.name.encode(errors="replace")[:ACTOR_BYTES].decode(errors="ignore")
+    return identity.actor
 
 
 def _actor(socket: ServerConnection, request: Request) -> str:
