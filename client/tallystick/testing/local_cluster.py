@@ -21,23 +21,28 @@ nodes, and from clients to nodes, pass through proxies that can be cut.
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import tempfile
+import time
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from tallystick import Client, Consistency
+from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.local_certificates import LocalCertificates
 from tallystick.testing.local_processes import TIMEOUT_S, LocalProcesses
 from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
 from tallystick.testing.single_node_environment import SingleNodeEnvironment
+from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
 
 if TYPE_CHECKING:
+    from tallystick.testing.history import History
     from tallystick.testing.sync_cluster import SyncLocalCluster
 
 NODES_MAX: Final = 9
@@ -86,6 +91,7 @@ class LocalCluster(LocalProcesses):
             tls=None if certificates is None else certificates.admin,
             token_ports=token_ports,
         )
+        self.timeline = Timeline(f"LocalCluster(nodes={count})", time.monotonic, self.log_tails)
 
     async def __aenter__(self) -> Self:
         if self._was_entered:
@@ -96,18 +102,23 @@ class LocalCluster(LocalProcesses):
         try:
             if self._certificates is not None:
                 await self._certificates.make(self.node_ids)
-            return await super().__aenter__()
+            await super().__aenter__()
         except BaseException:
             self._remove_folder()
             raise
+        self.timeline.open()
+        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            await super().__aexit__(kind, error, trace)
+            self.timeline.close(error)
         finally:
-            self._remove_folder()
+            try:
+                await super().__aexit__(kind, error, trace)
+            finally:
+                self._remove_folder()
 
     def sync(self) -> SyncLocalCluster:
         """Return the same cluster for code without an event loop. Use it with `with`, instead of this one."""
@@ -131,6 +142,40 @@ class LocalCluster(LocalProcesses):
             raise LocalClusterError("the nodes have no ports for tokens: create the cluster with token_ports=True")
         return await self._certificates.new_token(self.endpoints, name)
 
+    @property
+    def now(self) -> float:
+        """Seconds since 1970: the time for the agent under test."""
+        return time.time()
+
+    @property
+    def now_s(self) -> float:
+        """Monotonic time in seconds."""
+        return time.monotonic()
+
+    async def sleep(self, seconds: float) -> None:
+        """Let time pass."""
+        await asyncio.sleep(seconds)
+
+    def connect(
+        self,
+        namespace: str = "demo",
+        *,
+        nodes: Collection[str] | None = None,
+        consistency: Consistency = Consistency.LINEARIZABLE,
+        timeout_s: float = TIMEOUT_S,
+        actor: str = "",
+        schemas: Iterable[SchemaKnowledge] = (),
+        name: str = "",
+        place: str = CLIENTS,
+        history: History | None = None,
+    ) -> Client:
+        """Return a client. It starts with these nodes, or with all, and learns the leader from any of them."""
+        client = super().connect(
+            namespace, nodes=nodes, consistency=consistency, timeout_s=timeout_s, actor=actor, schemas=schemas
+        )
+        self.timeline.add_client(client, name, history)
+        return client
+
     def connect_beside(
         self, node_id: str, namespace: str = "demo", *, timeout_s: float = TIMEOUT_S, actor: str = ""
     ) -> Client:
@@ -140,7 +185,7 @@ class LocalCluster(LocalProcesses):
             ValueError: an unknown name.
         """
         (known,) = self._known([node_id])
-        return Client(
+        client = Client(
             [self.endpoint(known)],
             namespace=namespace,
             tls=self._tls,
@@ -149,6 +194,8 @@ class LocalCluster(LocalProcesses):
             actor=actor,
             outside=SingleNodeEnvironment(self.endpoint(known)),
         )
+        self.timeline.add_client(client, "", None)
+        return client
 
     connect_via = connect_beside
     """Plain name of `connect_beside`."""
@@ -158,6 +205,7 @@ class LocalCluster(LocalProcesses):
     async def kill(self, *node_ids: str) -> None:
         """Kill nodes (SIGKILL), all at once. Their data stays."""
         nodes = [self.nodes[node_id] for node_id in self._known(node_ids)]
+        self.timeline.add_fault(f"kill {', '.join(node_ids)}")
         for node in nodes:
             node.pause()  # so that no node runs while another one is killed
         for node in nodes:
@@ -172,6 +220,7 @@ class LocalCluster(LocalProcesses):
         nodes = [self.nodes[node_id] for node_id in self._known(node_ids)]
         for node in nodes:
             self._check_runs(node)
+        self.timeline.add_fault(f"pause {', '.join(node_ids)}")
         for node in nodes:
             node.pause()
 
@@ -183,6 +232,7 @@ class LocalCluster(LocalProcesses):
     async def resume(self, *node_ids: str) -> None:
         """Resume nodes (SIGCONT). Does nothing to nodes that are not paused."""
         nodes = [self.nodes[node_id] for node_id in self._known(node_ids)]
+        self.timeline.add_fault(f"resume {', '.join(node_ids)}")
         for node in nodes:
             node.resume()
 
@@ -198,6 +248,7 @@ class LocalCluster(LocalProcesses):
             subprocess.TimeoutExpired: it did not exit in time.
         """
         self._known([node_id])
+        self.timeline.add_fault(f"stop {node_id}")
         self.nodes[node_id].resume()
         return await super().stop(node_id)
 
@@ -208,7 +259,9 @@ class LocalCluster(LocalProcesses):
             LocalClusterError: a node is already running, or it exited.
             AssertionError: they did not answer within `START_S`.
         """
-        await super().start(*self._known(node_ids))
+        self._known(node_ids)
+        self.timeline.add_fault(f"start {', '.join(node_ids)}")
+        await super().start(*node_ids)
 
     async def restart(self, *node_ids: str) -> None:
         """Stop these nodes one after the other if they run, then start all, and wait until they answer.
@@ -252,6 +305,7 @@ class LocalCluster(LocalProcesses):
             ValueError: an unknown name, or one in two groups.
         """
         self.links.partition(groups)
+        self.timeline.add_fault("partition " + " | ".join(", ".join(group) for group in groups))
 
     async def cut(self, source: str, target: str) -> None:
         """Hold back everything on the connections that `source` opens to `target`. The opposite link stays.
@@ -263,10 +317,12 @@ class LocalCluster(LocalProcesses):
             ValueError: an unknown name.
         """
         self.links.cut(source, target)
+        self.timeline.add_fault(f"cut {source} > {target}")
 
     async def heal(self) -> None:
         """Restore all links. Data that was held back arrives late, as if TCP had sent it again."""
         self.links.heal()
+        self.timeline.add_fault("heal")
 
     def _known(self, node_ids: Collection[str]) -> Collection[str]:
         for node_id in node_ids:

@@ -11,6 +11,7 @@ cluster can be used from several threads. Its clients are blocking, with threads
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Coroutine, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -21,10 +22,13 @@ from tallystick import Consistency, NodeStatus
 from tallystick._sync_portal import Portal
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.local_processes import START_S, TIMEOUT_S
+from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
 
 if TYPE_CHECKING:
+    from tallystick.testing.history import History
     from tallystick.testing.local_cluster import LocalCluster
+    from tallystick.testing.timeline import Timeline
 
 T = TypeVar("T")
 
@@ -56,6 +60,25 @@ class SyncLocalCluster:
             self._run(self._inner.__aexit__(kind, error, trace))
         finally:
             self._portal.close(_nothing)
+
+    @property
+    def timeline(self) -> Timeline:
+        """The faults and the clients' calls so far."""
+        return self._inner.timeline
+
+    @property
+    def now(self) -> float:
+        """Seconds since 1970: the time for the agent under test."""
+        return self._inner.now
+
+    @property
+    def now_s(self) -> float:
+        """Monotonic time in seconds."""
+        return self._inner.now_s
+
+    def sleep(self, seconds: float) -> None:
+        """Let time pass."""
+        time.sleep(seconds)
 
     @property
     def folder(self) -> Path:
@@ -102,17 +125,23 @@ class SyncLocalCluster:
         timeout_s: float = TIMEOUT_S,
         actor: str = "",
         schemas: Iterable[SchemaKnowledge] = (),
+        name: str = "",
+        place: str = CLIENTS,
+        history: History | None = None,
     ) -> tallystick.sync.SyncClient:
         """Return a blocking client. It starts with these nodes, or with all."""
-        return tallystick.sync.connect(
-            [self.endpoint(node_id) for node_id in nodes or self.node_ids],
-            namespace=namespace,
-            tls=self._inner._tls,  # noqa: SLF001
+        inner = self._inner.connect(
+            namespace,
+            nodes=nodes,
             consistency=consistency,
             timeout_s=timeout_s,
             actor=actor,
             schemas=schemas,
+            name=name,
+            place=place,
+            history=history,
         )
+        return tallystick.sync.SyncClient(Portal(), inner)
 
     def connect_beside(
         self, node_id: str, namespace: str = "demo", *, timeout_s: float = TIMEOUT_S, actor: str = ""
