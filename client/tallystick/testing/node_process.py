@@ -2,7 +2,7 @@
 
 - The node ends with this process, even if it is paused: `tallystick._forking` starts it.
 - Its log file contains all its runs.
-- It does not inherit `TALLYSTICK_*` environment variables, only those of its plan.
+- It does not inherit `TALLYSTICK_*` environment variables, only those of its plan and its machine.
 - The node's code is not imported here.
 """
 
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick._forking import ForkedProcess, start_forked
+from tallystick.testing.node_machine import NodeMachine
 
 _TAIL_BYTES: Final = 4000
 _STOP_S: Final = 15.0
@@ -61,10 +62,15 @@ class NodePlan:
 
 
 class NodeProcess:
-    """A node of a local cluster, running or not."""
+    """A node of a local cluster, running or not.
+
+    Attributes:
+        machine: faults of its clock and disk; None: the node runs exactly as in production.
+    """
 
     def __init__(self, plan: NodePlan) -> None:
         self.plan = plan
+        self.machine: NodeMachine | None = None
         self._process: ForkedProcess | None = None
 
     @property
@@ -102,6 +108,8 @@ class NodeProcess:
             raise LocalClusterError(f"node {self.node_id} is already running")
         self.plan.data_folder.parent.mkdir(parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("TALLYSTICK_")}
+        if self.machine is not None:
+            environment.update(self.machine.prepare())
         with self.plan.log_file.open("ab") as log:
             self._process = start_forked(
                 [*self.plan.arguments(), *extra_flags], {**environment, **self.plan.environment}, log.fileno()
