@@ -77,6 +77,9 @@ MEANINGS: Final = {
     "snapshot_sending": "`peer_id` is too far behind for the journals, and is sent a copy of the state",
     "snapshot_sent": "The copy of the state was sent",
     "state_put_aside": "The state was damaged and renamed to `path`; a copy is downloaded from a peer",
+    "test_machine": "`TALLYSTICK_TEST_MACHINE` is set, so the test kit can change the clock and the disk of this node. "
+    "Remove the variable outside of tests",
+    "test_machine_changed": "The test kit set the offset of the wall clock, or the limit of the journal's size",
     "tls_handshake_failed": "TLS handshakes with a client or a peer failed (`why`); `count` in a minute",
     "unknown_variables": "Environment variables that begin with `TALLYSTICK_` but are not settings; they are ignored",
     "update_set_aside": "An update crashed the document worker and is refused from now on; it is stored at `path`",

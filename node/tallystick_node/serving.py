@@ -14,6 +14,7 @@ from tallystick.v1.maintenance_pb2 import CompactFilesResponse
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.data_folder import root_cause
 from tallystick_node.file_compaction import compact_between_runs
+from tallystick_node.host import Host
 from tallystick_node.joining.empty_node import StoppedWaitingError
 from tallystick_node.member_data import Replaced
 from tallystick_node.node import Node, open_node
@@ -26,11 +27,14 @@ _GC_THRESHOLDS: Final = (50_000, 20, 100)
 """A node creates many objects but few reference cycles, so Python's default thresholds would waste time."""
 
 
-async def serve(config: NodeConfig, on_open: Callable[[Node], None] = lambda _: None) -> None:
+async def serve(
+    config: NodeConfig, on_open: Callable[[Node], None] = lambda _: None, *, host: Host | None = None
+) -> None:
     """Run a node until SIGTERM or SIGINT.
 
     Args:
         on_open: called with the node before it serves.
+        host: replaces `RealHost`.
 
     Raises:
         StorageError: the data folder belongs to another node, is in use, or is damaged. The message says what to do.
@@ -48,7 +52,7 @@ async def serve(config: NodeConfig, on_open: Callable[[Node], None] = lambda _: 
     try:
         async with _health_checks(config, signals):
             while runs_again and not signals.came.is_set():
-                async with open_node(config, RealHost(), stopping=signals.came) as node:
+                async with open_node(config, host or RealHost(), stopping=signals.came) as node:
                     signals.stop_node(node)
                     if config.peer_address is not None:  # clients of a store in a folder would start a second node
                         node.maintenance.allow_compaction(node.stop, compacted)

@@ -20,7 +20,7 @@ from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS
 from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.values import ConfigError, NodeConfig
-from tallystick_node.config.variable_checks import unknown_names
+from tallystick_node.config.variable_checks import TEST_MACHINE, unknown_names
 from tallystick_node.storage.errors import (
     BackupDamagedError,
     DatabaseDamagedError,
@@ -100,9 +100,14 @@ def _run(config: NodeConfig) -> None:
     # imported here, so that an invalid setting is reported before the node's packages are loaded
     from tallystick_node import serving
 
+    host = None
+    if folder := os.environ.get(TEST_MACHINE):
+        from tallystick_node.cli.fault_host import FaultHost
+
+        host = FaultHost(Path(folder), config.data_folder)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(serving.serve(config))
+            runner.run(serving.serve(config, host=host))
     except StorageError as error:
         raise CliError(str(error), storage_exit_code(error)) from error
 

@@ -14,6 +14,9 @@ from typing import Final
 from tallystick_node.config.settings import ENVIRONMENT_PREFIX, SETTINGS
 from tallystick_node.config.values import ConfigError
 
+TEST_MACHINE: Final = "TALLYSTICK_TEST_MACHINE"
+"""Not a setting: with it, the test kit changes the clock and the disk of a node."""
+
 _QUOTES: Final = ("'", '"')
 _ALIKE: Final = 0.8
 """Minimum similarity (`difflib` ratio) of a misspelled name."""
@@ -60,7 +63,7 @@ def unknown_names(environment: Mapping[str, str]) -> list[str]:
 def _unknown(environment: Mapping[str, str]) -> Iterator[str]:
     known = {setting.variable for setting in SETTINGS} | {ENVIRONMENT_PREFIX + name for name in _OF_CLIENTS}
     for name, value in environment.items():
-        if not value or not _is_ours(name) or name in known:
+        if not value or not _is_ours(name) or name in known or name == TEST_MACHINE:
             continue
         if _OF_KUBERNETES.fullmatch(name[len(ENVIRONMENT_PREFIX) :]) is None:
             yield name
