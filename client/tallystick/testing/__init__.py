@@ -15,6 +15,10 @@
 
     run(support, [{"id": 7, "text": "Hello"}], answers={"Send to ticket 7?": True})
 
+`flaky` returns a client whose calls sometimes fail, without a cluster (`tallystick.testing.flaky_client`).
+
+    my_agent(flaky(client, seed=7, rate=0.1))
+
 The checkers test a recorded history of requests and responses against Tallystick's guarantees. They need only the
 standard library, and give the same result for the same history everywhere.
 
@@ -40,6 +44,8 @@ from tallystick.testing.sessions import check_sessions
 from tallystick.testing.watches import Event, Stream, check_watch
 
 if TYPE_CHECKING:
+    from tallystick.testing.flaky_calls import Injected
+    from tallystick.testing.flaky_client import FlakyClient, SyncFlakyClient, flaky
     from tallystick.testing.local_cluster import LocalCluster
     from tallystick.testing.node_process import LocalClusterError
     from tallystick.testing.runs import run
@@ -56,6 +62,10 @@ _ON_DEMAND: Final = {
     "SyncLocalCluster": "sync_cluster",
     "eventually": "wait",
     "run": "runs",
+    "flaky": "flaky_client",
+    "FlakyClient": "flaky_client",
+    "SyncFlakyClient": "flaky_client",
+    "Injected": "flaky_calls",
 }
 """Names that are imported on first use, since they load the client or start programs, with their modules."""
 
@@ -66,7 +76,9 @@ __all__ = [
     "Consistency",
     "Deadlock",
     "Event",
+    "FlakyClient",
     "History",
+    "Injected",
     "Kind",
     "LocalCluster",
     "LocalClusterError",
@@ -78,6 +90,7 @@ __all__ = [
     "SimCluster",
     "SimulationFailed",
     "Stream",
+    "SyncFlakyClient",
     "SyncLocalCluster",
     "Verdict",
     "Violation",
@@ -91,6 +104,7 @@ __all__ = [
     "check_witness",
     "counter",
     "eventually",
+    "flaky",
     "register",
     "run",
     "steps",
