@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, cast
 
 import grpc
@@ -138,6 +139,8 @@ class Endpoint:
         self.address = address
         self._token = token
         self.backoff_until_s = 0.0
+        self.intercept: Callable[[grpc.aio.Channel], grpc.aio.Channel] | None = None
+        """For the test kit: replaces the channel that the stubs use, whatever the transport."""
         self._failures = 0
         self._certificates = certificates
         self.credentials = None if certificates is None else certificates.credentials
@@ -218,6 +221,8 @@ class Endpoint:
                 frames = self._frame_options()
                 self._multiplexed = MultiplexedChannel(channel, self._outside.clock, READS, frames, self._token)
                 channel = cast("grpc.aio.Channel", self._multiplexed)  # has all methods that stubs use
+            if self.intercept is not None:
+                channel = self.intercept(channel)
             self.state = state_pb2_grpc.StateServiceStub(channel)
             self.reads = reads_pb2_grpc.ReadServiceStub(channel)
             self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final
 
+import grpc
+
 from tallystick._rpc.endpoint import Endpoint, parse_address
 from tallystick.errors import Invalid
 
@@ -43,10 +45,17 @@ class Endpoints:
         self._order = list(self._known.values())
         rng.shuffle(self._order)
         self._turn = 0
+        self._intercept: Callable[[grpc.aio.Channel], grpc.aio.Channel] | None = None
 
     def all(self) -> list[Endpoint]:
         """Return all known endpoints, the given ones first."""
         return list(self._known.values())
+
+    def intercept(self, wrap: Callable[[grpc.aio.Channel], grpc.aio.Channel]) -> None:
+        """Wrap each channel that is opened from now on, also of endpoints that are added later. For the test kit."""
+        self._intercept = wrap
+        for endpoint in self._known.values():
+            endpoint.intercept = wrap
 
     def __contains__(self, address: str) -> bool:
         return address in self._known
@@ -75,6 +84,7 @@ class Endpoints:
         known = self._known.get(address)
         if known is None and len(self._known) < MAX_ENDPOINTS:
             known = self._known[address] = self._make(address)
+            known.intercept = self._intercept
             self._order.append(known)
         return known
 
