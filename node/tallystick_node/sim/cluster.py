@@ -25,32 +25,30 @@ import gc
 import random
 import shutil
 import tempfile
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
-from tallystick import Client, Consistency, NodeStatus, Role, TallystickError
-from tallystick.schemas.known_schemas import SchemaKnowledge
+from tallystick import NodeStatus
+from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
 from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
 from tallystick_node.node import tuning_of
-from tallystick_node.sim.client_environment import SimEnvironment
-from tallystick_node.sim.faults import Faults
+from tallystick_node.sim.clients import START_S, Clients
+from tallystick_node.sim.host import UNIX_START_MS
+from tallystick_node.sim.link_faults import OBSERVER
 from tallystick_node.sim.loop import SimLoop, current_process
 from tallystick_node.sim.network import CLIENTS, Network
-from tallystick_node.sim.node import CLIENT_PORT, PEER_PORT, SimNode, make_config
+from tallystick_node.sim.node import SimNode, make_config
+from tallystick_node.sim.node_logs import NodeLogs
 from tallystick_node.sim.tcp import SimTCP
 from tallystick_node.sim.trace import Trace
 
 T = TypeVar("T")
 
 NODES_MAX: Final = 9
-START_S: Final = 30.0
-"""Time in which a started node must answer, and a healthy cluster must have a leader. All times are virtual."""
-TIMEOUT_S: Final = 20.0
-"""Default timeout of client calls."""
 WITHIN_S: Final = 3600.0
 """Default time limit of a scenario."""
 
@@ -61,15 +59,13 @@ _GRPC_EVERY: Final = 4
 """One node in this many uses only gRPC for messages and calls, as in older versions. The seed selects it."""
 _OVER_GRPC: Final = {"peer_frames_address": None, "client_frames_address": None}
 _NAMES: Final = "abcdefghi"
-_OBSERVER: Final = "observer"
-_STATUS_S: Final = 1.0
 
 
 class SimulationFailed(AssertionError):
     """The simulated code failed: a node ended with an error, or a callback raised an exception."""
 
 
-class SimCluster(Faults):
+class SimCluster(Clients):
     """Simulated cluster. Use it once, in a `with` statement outside a running event loop.
 
     Args:
@@ -101,26 +97,25 @@ class SimCluster(Faults):
         names = list(_NAMES[:nodes] if isinstance(nodes, int) else nodes)
         if not 1 <= len(names) <= NODES_MAX or (isinstance(nodes, int) and nodes != len(names)):
             raise ValueError(f"a simulated cluster has 1 to {NODES_MAX} nodes")
-        if len({*names, CLIENTS, _OBSERVER}) < len(names) + 2:
-            raise ValueError(f"names of nodes differ, and none is {CLIENTS!r} or {_OBSERVER!r}: {', '.join(names)}")
+        if len({*names, CLIENTS, OBSERVER}) < len(names) + 2:
+            raise ValueError(f"names of nodes differ, and none is {CLIENTS!r} or {OBSERVER!r}: {', '.join(names)}")
         self.seed = seed
-        self.node_ids = tuple(names)
         self.loop = SimLoop()
-        self.trace = Trace(lambda: self.loop.now_s)
+        trace = Trace(lambda: self.loop.now_s)
         source = random.Random(seed)
         self.rng = random.Random(source.random())
-        self._source = source
-        self.network = Network(self.loop, random.Random(source.random()), self.trace)
+        network = Network(self.loop, random.Random(source.random()), trace)
+        self._logs = NodeLogs(self.loop)
+        timeline = Timeline(f"SimCluster(nodes={len(names)}, seed={seed})", lambda: self.loop.now_s, self._logs.text)
+        super().__init__(network, trace, timeline, source, identity)
+        self.node_ids = tuple(names)
         self.loop.tcp = SimTCP(self.network)
         self._small_journals = small_journals
         self._clock_jump_wait_s = clock_jump_wait_s
-        self._identity = identity
         self.has_contexts = contexts
         self._settings = {**(_SMALL_SETTINGS if small_journals else {}), **settings}
         self.folder: Path | None = None
         self._collected_garbage = False
-        self.nodes: dict[str, SimNode] = {}
-        self._observer: Client | None = None
         self.loop.thread_s = self._thread_s
 
     # Life cycle.
@@ -134,6 +129,8 @@ class SimCluster(Faults):
         self.folder = Path(tempfile.mkdtemp(prefix="tallystick-sim-", dir=memory if memory.is_dir() else None))
         for name in self.node_ids:
             self.nodes[name] = self._make_node(name, random.Random(self._source.random()), self.node_ids)
+        self._logs.open()
+        self.timeline.open()
         return self
 
     def _make_node(self, name: str, rng: random.Random, members: Sequence[str], *, join: bool = False) -> SimNode:
@@ -144,12 +141,15 @@ class SimCluster(Faults):
         tuning = replace(tuning_of(config), clock_jump_wait_s=self._clock_jump_wait_s)
         if self._small_journals:
             tuning = replace(tuning, journal_tail_entries=_SMALL_ENTRIES, journal_kept_bytes=_SMALL_BYTES)
+        self.network.node_places.add(name)
         return SimNode(name, config, tuning, self.loop, self.network, rng, self.trace)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
+            self._logs.close()
+            self.timeline.close(error)
             for node in self.nodes.values():
                 node.kill()
             self.loop.end()
@@ -161,6 +161,8 @@ class SimCluster(Faults):
 
     def run(self, scenario: Callable[[SimCluster], Awaitable[T]], *, within_s: float = WITHIN_S) -> T:
         """Run a scenario to its end. The first call starts the nodes and waits for a leader.
+
+        An error has the timeline's report as a note: the seed, the faults, the clients' calls and the nodes' logs.
 
         Raises:
             TimeoutError: the scenario exceeded this virtual time.
@@ -176,10 +178,10 @@ class SimCluster(Faults):
 
         try:
             result = self.loop.run_until_complete(within())
+            self.check()
         except BaseException as error:
-            error.add_note(f"seed {self.seed}; the simulation's last steps:\n" + "\n".join(self.trace.tail(20)))
+            error.add_note(self.timeline.report())
             raise
-        self.check()
         return result
 
     def check(self) -> None:
@@ -197,8 +199,9 @@ class SimCluster(Faults):
     async def _begin(self) -> None:
         for node in self.nodes.values():
             node.start()
-        self._observer = self._connect(self.node_ids, _OBSERVER, namespace="observer", timeout_s=_STATUS_S)
+        self._connect_observer()
         await self.wait_for_leader()
+        self._logs.open()  # a node imports some modules when it starts
 
     @property
     def trace_hash(self) -> str:
@@ -210,6 +213,11 @@ class SimCluster(Faults):
         """Virtual time in seconds."""
         return self.loop.now_s
 
+    @property
+    def now(self) -> float:
+        """Virtual time in seconds since 1970, for an agent in place of `time.time()`. No `jump_clock` changes it."""
+        return UNIX_START_MS / 1000 + self.loop.now_s
+
     async def sleep(self, seconds: float) -> None:
         """Let virtual time pass."""
         await asyncio.sleep(seconds)
@@ -218,135 +226,6 @@ class SimCluster(Faults):
         process = current_process()
         node = self.nodes.get(process.name) if process is not None else None
         return node.machine.thread_s() if node is not None else 0.001
-
-    # Clients.
-
-    def endpoint(self, node_id: str) -> str:
-        """Return the client address of a node."""
-        return f"{node_id}:{CLIENT_PORT}"
-
-    def peer_endpoint(self, node_id: str) -> str:
-        """Return the address of a node for the other nodes."""
-        return f"{node_id}:{PEER_PORT}"
-
-    def connect(
-        self,
-        namespace: str = "demo",
-        *,
-        nodes: Collection[str] | None = None,
-        consistency: Consistency = Consistency.LINEARIZABLE,
-        timeout_s: float = TIMEOUT_S,
-        actor: str = "",
-        place: str = CLIENTS,
-        schemas: Iterable[SchemaKnowledge] = (),
-        observe: bool = True,
-        identity: str | None = None,
-    ) -> Client:
-        """Return a real client on the simulated network. It knows all nodes, or at first only the given ones.
-
-        Args:
-            place: position in the network; partitions affect only clients at "clients".
-            identity: in place of that of the cluster's other clients.
-        """
-        return self._connect(
-            nodes or self.node_ids,
-            place,
-            namespace=namespace,
-            consistency=consistency,
-            timeout_s=timeout_s,
-            actor=actor,
-            schemas=schemas,
-            observe=observe,
-            identity=identity,
-        )
-
-    def _connect(
-        self,
-        nodes: Collection[str],
-        place: str,
-        *,
-        namespace: str,
-        timeout_s: float,
-        consistency: Consistency = Consistency.LINEARIZABLE,
-        actor: str = "",
-        schemas: Iterable[SchemaKnowledge] = (),
-        observe: bool = True,
-        identity: str | None = None,
-    ) -> Client:
-        identity = self._identity if identity is None else identity
-        outside = SimEnvironment(self.network, place, random.Random(self._source.random()), identity)
-        return Client(
-            [self.endpoint(node_id) for node_id in nodes],
-            namespace=namespace,
-            tls=None,
-            consistency=consistency,
-            timeout_s=timeout_s,
-            actor=actor,
-            schemas=schemas,
-            observe=observe,
-            outside=outside,
-        )
-
-    # Status of the cluster.
-
-    def others(self, *node_ids: str) -> tuple[str, ...]:
-        """Return all nodes except these."""
-        return tuple(node_id for node_id in self.node_ids if node_id not in node_ids)
-
-    async def status(self, node_id: str) -> NodeStatus | None:
-        """Return the status of a node, ignoring partitions; None if it does not answer."""
-        if self._observer is None:
-            raise RuntimeError("the cluster does not run")
-        try:
-            return await self._observer.status(self.endpoint(node_id), timeout_s=_STATUS_S)
-        except TallystickError:
-            return None
-
-    async def statuses(self, among: Collection[str] | None = None) -> list[NodeStatus]:
-        """Return the status of each node that answers, optionally only of some nodes."""
-        answers = await asyncio.gather(*(self.status(node_id) for node_id in among or self.node_ids))
-        return [answer for answer in answers if answer is not None]
-
-    async def leader(self, *, among: Collection[str] | None = None) -> str | None:
-        """Return the leader that a majority of the voters follows, or None. `among` limits the nodes that are asked."""
-        answers = await self.statuses(among)
-        leaders = [answer for answer in answers if answer.role is Role.LEADER]
-        for leader in sorted(leaders, key=lambda answer: answer.term, reverse=True)[:1]:
-            following = {a.node_id for a in answers if a.leader_id == leader.node_id and a.term == leader.term}
-            voters = {member.node_id for member in leader.members if not member.is_learner}
-            if 2 * len(following & voters) > len(voters):
-                return leader.node_id
-        return None
-
-    async def wait_for_leader(self, *, among: Collection[str] | None = None, within_s: float = START_S) -> str:
-        """Wait until `leader` returns a node.
-
-        Raises:
-            AssertionError: there was none within the time.
-        """
-        return await eventually(
-            lambda: self.leader(among=among), within_s=within_s, what="a leader that a majority follows"
-        )
-
-    async def wait_equal(self, *, among: Collection[str] | None = None, within_s: float = START_S) -> NodeStatus:
-        """Wait until the nodes have applied the same entries, and check that their states are identical.
-
-        Raises:
-            AssertionError: they did not within the time, or their states differ.
-        """
-        expected = len(among or self.node_ids)
-
-        async def look() -> list[NodeStatus] | None:
-            answers = await self.statuses(among)
-            places = {(answer.applied_index, answer.commit_index) for answer in answers}
-            is_equal = len(answers) == expected and len(places) == 1
-            return answers if is_equal and answers[0].applied_index == answers[0].commit_index else None
-
-        answers = await eventually(look, within_s=within_s, what="all nodes at one applied index")
-        digests = {answer.state_digest for answer in answers}
-        if len(digests) != 1:
-            raise AssertionError(f"nodes differ at index {answers[0].applied_index}: {sorted(digests)}")
-        return answers[0]
 
     # Add, start and stop nodes.
 
@@ -360,7 +239,7 @@ class SimCluster(Faults):
             ValueError: an invalid or duplicate name, or there are `NODES_MAX` nodes already.
             AssertionError: it did not answer within `START_S`.
         """
-        if node_id in {*self.nodes, CLIENTS, _OBSERVER} or len(self.nodes) >= NODES_MAX:
+        if node_id in {*self._ends(), OBSERVER} or len(self.nodes) >= NODES_MAX:
             raise ValueError(f"the maximum is {NODES_MAX} nodes, and {node_id!r} must be a new name")
         rng = random.Random(f"{self.seed} {node_id}")
         self.nodes[node_id] = self._make_node(node_id, rng, self.node_ids, join=True)
@@ -373,7 +252,7 @@ class SimCluster(Faults):
         Raises:
             AssertionError: they did not answer within `START_S`.
         """
-        for node in self._known(node_ids):
+        for node in self._concerned("start", node_ids):
             node.start()
 
         async def all_answer() -> bool:
@@ -383,7 +262,7 @@ class SimCluster(Faults):
 
     async def stop(self, node_id: str) -> None:
         """Shut down a node, even if it is paused, and wait until it has ended."""
-        (node,) = self._known([node_id])
+        (node,) = self._concerned("stop", [node_id])
         node.resume()
         node.stop()
 
@@ -398,3 +277,31 @@ class SimCluster(Faults):
             if node.is_up:
                 await self.stop(node.name)
         await self.start(*node_ids)
+
+    async def rolling_restart(self) -> None:
+        """Restart the running nodes one by one, the leader last, each after the one before has caught up.
+
+        Raises:
+            AssertionError: there was no leader, or a node did not answer or catch up, within `START_S`.
+        """
+        leader = await self.wait_for_leader()
+        self.timeline.add_fault("rolling restart")
+        for node_id in (*self.others(leader), leader):
+            if self.nodes[node_id].is_up:
+                await self.restart(node_id)
+                await self._wait_caught_up(node_id)
+
+    async def _wait_caught_up(self, node_id: str) -> None:
+        """Wait until a node has applied all that is committed now; clients may go on writing."""
+
+        async def of_leader() -> NodeStatus | None:
+            leader = await self.leader()
+            return None if leader is None else await self.status(leader)
+
+        leader = await eventually(of_leader, within_s=START_S, what="a leader that a majority follows")
+
+        async def has_caught_up() -> bool:
+            status = await self.status(node_id)
+            return status is not None and bool(status.leader_id) and status.applied_index >= leader.commit_index
+
+        await eventually(has_caught_up, within_s=START_S, what=f"{node_id} catches up")

@@ -4,8 +4,8 @@ A connection behaves like TCP with keepalive. Data sent during a cut is delayed,
 time. A connection breaks after `keepalive_s` if it stays cut or its other end is paused or without power; then data in
 transit is lost.
 
-Each direction between two places can be cut separately. All clients share the place "clients". Data is delivered in the
-context of the receiving process, so a paused process gets it when it resumes.
+Each direction between two places can be cut separately. Clients without a name share the place "clients". Data is
+delivered in the context of the receiving process, so a paused process gets it when it resumes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias, cast
 
-from tallystick_node.sim.loop import SimLoop
+from tallystick_node.sim.loop import SimLoop, current_process
 from tallystick_node.sim.trace import Trace
 
 CLIENTS: Final = "clients"
@@ -69,6 +69,10 @@ class Network:
         self.trace = trace
         self.delay_s: dict[tuple[str, str], tuple[float, float]] = {}
         """Range of travel times by link; other links use `QUICK_S`."""
+        self.loss_share: dict[tuple[str, str], float] = {}
+        """Probability that a message is lost, by link."""
+        self.node_places: set[str] = set()
+        """Places whose node may end while clients there go on."""
         self._listeners: dict[str, Listener] = {}
         self._connections: dict[Connection, None] = {}
         self._cuts: dict[tuple[str, str], int] = {}
@@ -91,10 +95,23 @@ class Network:
                 connection.flush(source, target)
 
     def heal(self) -> None:
-        """End all cuts and delays."""
+        """End all cuts, delays and losses."""
         for source, target in list(self._cuts):
             self.restore(source, target)
         self.delay_s.clear()
+        self.loss_share.clear()
+
+    def copy_delay_and_loss(self, link: tuple[str, str], to: tuple[str, str]) -> None:
+        """Give a new link the delay and the loss of another."""
+        if link in self.delay_s:
+            self.delay_s[to] = self.delay_s[link]
+        if link in self.loss_share:
+            self.loss_share[to] = self.loss_share[link]
+
+    def loses(self, source: str, target: str) -> bool:
+        """Decide whether a message is lost. A link without loss draws no random number, so seeds keep their runs."""
+        share = self.loss_share.get((source, target), 0.0)
+        return share > 0 and self.rng.random() < share
 
     def is_cut(self, source: str, target: str) -> bool:
         """Whether messages in this direction are blocked."""
@@ -155,6 +172,7 @@ class Network:
         If no answer arrives, `done` is not called; the caller must set a deadline.
         """
         target = address.rpartition(":")[0]
+        outlives_node = place in self.node_places and current_process() is None
 
         def arrive() -> None:
             if self.is_cut(place, target) or self.is_cut(target, place) or target in self._silent:
@@ -165,6 +183,7 @@ class Network:
                 self.loop.call_later(back_s, done, None, context=context)
                 return
             connection = Connection(self, place, target, keepalive_s)
+            connection.outlives_node = outlives_node
             self._connections[connection] = None
             connection.set_end(SERVER, listener.accept(connection), listener.context)
             self.loop.call_later(back_s, opened, connection, context=context)
@@ -242,6 +261,8 @@ class Connection:
         self.is_broken = False
         self.identity = ""
         """Name in the certificate that the client would have, since there is no TLS here."""
+        self.outlives_node = False
+        """Whether a client at the place of a node opened it: that end stays when the node's process ends."""
         self._ways = (_Way(other, one), _Way(one, other))  # by receiving side
 
     def set_end(self, side: int, end: End, context: contextvars.Context) -> None:
@@ -289,7 +310,7 @@ class Connection:
 
     def lose(self, place: str, *, notifies: bool) -> None:
         """Close the ends at a place. The other end is notified after all earlier data, or notices by its keepalive."""
-        for side in (CLIENT, SERVER):
+        for side in (SERVER,) if self.outlives_node else (CLIENT, SERVER):
             if self.places[side] == place:
                 self.close(side, notifies=notifies)
 
@@ -319,6 +340,8 @@ class Connection:
         frame = way.queue.popleft()
         if frame[0] == RESET:
             self.break_off("the other end is gone")
+        elif self._network.loses(way.source, way.target):
+            self.break_off("a message was lost")
         elif way.end is not None:
             self._network.trace.add(f"{way.source}>{way.target} {frame[0]} {frame[-1]}")
             self._network.loop.call_soon(self._deliver, way, frame, context=way.context)
