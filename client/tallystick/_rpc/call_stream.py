@@ -46,10 +46,12 @@ class FrameOptions:
     Attributes:
         endpoint: "host:port" of the node's gRPC port.
         tls: verifies the node's certificate; None: no TLS.
+        route: returns where to connect in place of the address that the node names.
     """
 
     endpoint: str
     tls: ssl.SSLContext | None = None
+    route: Callable[[str], str] | None = None
 
 
 class MultiplexedChannel:
@@ -260,6 +262,8 @@ class _CallStream:
         """Open the TCP connection, which then takes all new calls."""
         frames = CallFrames(lambda: self._lose_frames(frames, opened_s))
         opened_s = self._loop.time()
+        if options.route is not None:
+            named = calls_pb2.FramesEndpoint(address=options.route(named.address), ticket=named.ticket)
         try:
             await frames.open(options.endpoint, named, options.tls)
         except (OSError, ValueError):  # `ValueError`: the address is not valid

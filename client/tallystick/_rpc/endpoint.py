@@ -16,7 +16,7 @@ import grpc
 from tallystick._model.convert import READS
 from tallystick._model.json import to_time
 from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
-from tallystick._rpc.environment import Environment, SystemEnvironment, Transport
+from tallystick._rpc.environment import Environment, Routing, SystemEnvironment, Transport
 from tallystick._rpc.tls import Certificates
 from tallystick._rpc.token import Token, TokenChannel
 from tallystick.errors import Invalid, Unavailable
@@ -245,7 +245,7 @@ class Endpoint:
         context = None if self._certificates is None else self._certificates.context
         if self._outside.transport is not Transport.TCP or (self._certificates is not None and context is None):
             return None
-        return FrameOptions(self.address, context)
+        return FrameOptions(self.address, context, self._outside.route if isinstance(self._outside, Routing) else None)
 
     def _use_renewed(self, certificates: Certificates) -> None:
         """Replace the channel if the files have changed, since gRPC cannot change a channel's credentials."""

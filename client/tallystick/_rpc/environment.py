@@ -11,7 +11,7 @@ import secrets
 import time
 from collections.abc import Sequence
 from random import Random
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import grpc
 
@@ -57,6 +57,14 @@ class Environment(Protocol):
         self, address: str, credentials: grpc.ChannelCredentials | None, options: Sequence[tuple[str, int]]
     ) -> grpc.aio.Channel:
         """Return a gRPC channel, which connects when it is used."""
+
+
+@runtime_checkable
+class Routing(Protocol):
+    """An `Environment` that leads TCP connections for calls elsewhere, as the test kit does for a named client."""
+
+    def route(self, address: str) -> str:
+        """Return the `host:port` to connect to in place of this one."""
 
 
 class SystemEnvironment:

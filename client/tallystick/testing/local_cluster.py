@@ -12,6 +12,7 @@
 fixtures of both. Each node is a `tallystick serve` process with its own data folder and ports. All connections between
 nodes, and from clients to nodes, pass through proxies that can be cut.
 
+- The proxies run on a thread of their own, so the cluster can be used from any event loop, also one that is blocked.
 - Faults are in effect when a method returns: a killed node has exited, a started one answers.
 - If a name is unknown, no fault is applied at all.
 - At the end all processes, ports and the folder are released, but not a folder that was passed as an argument. The
@@ -31,13 +32,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
-from tallystick import Client, Consistency
+from tallystick import Client, Consistency, NodeStatus
 from tallystick.schemas.known_schemas import SchemaKnowledge
+from tallystick.testing.fail_next import FailNext
+from tallystick.testing.link_faults import LinkFaults
 from tallystick.testing.local_certificates import LocalCertificates
-from tallystick.testing.local_processes import TIMEOUT_S, LocalProcesses
+from tallystick.testing.local_processes import START_S, TIMEOUT_S
+from tallystick.testing.machine_faults import MachineFaults
 from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
-from tallystick.testing.single_node_environment import SingleNodeEnvironment
+from tallystick.testing.routed_environment import RoutedEnvironment
 from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
 
@@ -51,7 +55,7 @@ _NAMES: Final = "abcdefghi"
 _PAUSE_S: Final = 5.0
 
 
-class LocalCluster(LocalProcesses):
+class LocalCluster(MachineFaults, LinkFaults):
     """A cluster of real nodes on this machine. Used as `async with`, once.
 
     Args:
@@ -91,6 +95,7 @@ class LocalCluster(LocalProcesses):
             tls=None if certificates is None else certificates.admin,
             token_ports=token_ports,
         )
+        self._fail_next = FailNext()
         self.timeline = Timeline(f"LocalCluster(nodes={count})", time.monotonic, self.log_tails)
 
     async def __aenter__(self) -> Self:
@@ -169,36 +174,72 @@ class LocalCluster(LocalProcesses):
         place: str = CLIENTS,
         history: History | None = None,
     ) -> Client:
-        """Return a client. It starts with these nodes, or with all, and learns the leader from any of them."""
-        client = super().connect(
-            namespace, nodes=nodes, consistency=consistency, timeout_s=timeout_s, actor=actor, schemas=schemas
-        )
-        self.timeline.add_client(client, name, history)
-        return client
+        """Return a client. It starts with these nodes, or with all, and learns the leader from any of them.
 
-    def connect_beside(
-        self, node_id: str, namespace: str = "demo", *, timeout_s: float = TIMEOUT_S, actor: str = ""
-    ) -> Client:
-        """Return a client that reaches only this node. In a partition it is on the node's side.
+        Args:
+            name: makes the client an end of links, so that a fault can concern it alone. Clients may share a name; a
+                cluster has at most 100 names.
+            place: "clients"; or a node, on whose side of every cut the client is.
+            history: records the client's operations, for the checkers.
 
         Raises:
-            ValueError: an unknown name.
+            ValueError: an unknown node or place; or the name is that of a node, or of a client at another place.
+
+        Example:
+            booker = cluster.connect(name="booker")
+            await cluster.partition(["booker"])  # other clients still reach the nodes
         """
-        (known,) = self._known([node_id])
         client = Client(
-            [self.endpoint(known)],
+            [self.endpoint(node_id) for node_id in self._known(nodes or self.node_ids)],
+            namespace=namespace,
+            tls=self._tls,
+            consistency=consistency,
+            timeout_s=timeout_s,
+            actor=actor,
+            schemas=schemas,
+            outside=self._client_environment(name, place),
+        )
+        return self._added(client, name, place, history)
+
+    def connect_beside(
+        self,
+        node_id: str,
+        namespace: str = "demo",
+        *,
+        timeout_s: float = TIMEOUT_S,
+        actor: str = "",
+        name: str = "",
+        history: History | None = None,
+    ) -> Client:
+        """Return a client that reaches only this node, and is on its side of every cut. See `connect`.
+
+        Raises:
+            ValueError: the node is unknown, or the name is that of a node or of a client at another place.
+        """
+        self._known([node_id])
+        client = Client(
+            [self.endpoint(node_id)],
             namespace=namespace,
             tls=self._tls,
             consistency=Consistency.LINEARIZABLE,
             timeout_s=timeout_s,
             actor=actor,
-            outside=SingleNodeEnvironment(self.endpoint(known)),
+            outside=self._client_environment(name, node_id, only=node_id),
         )
-        self.timeline.add_client(client, "", None)
-        return client
+        return self._added(client, name, node_id, history)
 
     connect_via = connect_beside
     """Plain name of `connect_beside`."""
+
+    def _client_environment(self, name: str, place: str, only: str | None = None) -> RoutedEnvironment:
+        with self.links.changing() as rules:
+            end = rules.add_client(name, place)
+        return RoutedEnvironment(lambda address: self.links.route(end, address, only))
+
+    def _added(self, client: Client, name: str, place: str, history: History | None) -> Client:
+        self._fail_next.add_client(client, name, place)
+        self.timeline.add_client(client, name, history)
+        return client
 
     # Faults of nodes.
 
@@ -275,6 +316,35 @@ class LocalCluster(LocalProcesses):
                 await self.stop(node_id)
         await self.start(*node_ids)
 
+    async def rolling_restart(self) -> None:
+        """Restart the running nodes one by one, the leader last, each after the one before has caught up.
+
+        Raises:
+            LocalClusterError: a node exited.
+            AssertionError: there was no leader, or a node did not answer or catch up, within `START_S`.
+        """
+        leader = await self.wait_for_leader()
+        self.timeline.add_fault("rolling restart")
+        for node_id in (*self.others(leader), leader):
+            if self.nodes[node_id].is_running:
+                await self.restart(node_id)
+                await self._wait_caught_up(node_id)
+
+    async def _wait_caught_up(self, node_id: str) -> None:
+        """Wait until a node has applied all that is committed now; clients may go on writing."""
+
+        async def of_leader() -> NodeStatus | None:
+            leader = await self.leader()
+            return None if leader is None else await self.status(leader)
+
+        leader = await eventually(of_leader, within_s=START_S, what="a leader followed by a majority")
+
+        async def has_caught_up() -> bool:
+            status = await self.status(node_id)
+            return status is not None and bool(status.leader_id) and status.applied_index >= leader.commit_index
+
+        await eventually(has_caught_up, within_s=START_S, what=f"{node_id} catching up")
+
     async def add_node(self, node_id: str, *, flags: Sequence[str] = ()) -> None:
         """Start a new node with an empty folder (`tallystick serve --join`), and wait until it answers.
 
@@ -293,36 +363,17 @@ class LocalCluster(LocalProcesses):
             flags = (*self._certificates.flags(node_id), *flags)
         await super().add_node(node_id, flags=flags)
 
-    # Faults of the network.
-
-    async def partition(self, *groups: Collection[str]) -> None:
-        """Cut all links between the groups, in both directions. Links that were cut before stay cut.
-
-        Nodes without a group form another one: `partition(["a"])` separates a from all others. Clients reach every
-        node, unless "clients" is in a group too: then they reach only the nodes of that group.
+    async def remove_node(self, node_id: str) -> None:
+        """Kill a node, and remove its folder and its links. Call `client.members.remove` first.
 
         Raises:
-            ValueError: an unknown name, or one in two groups.
+            ValueError: there is no node of this name.
         """
-        self.links.partition(groups)
-        self.timeline.add_fault("partition " + " | ".join(", ".join(group) for group in groups))
+        await super().remove_node(node_id)
+        self.timeline.add_fault(f"remove node {node_id}")
 
-    async def cut(self, source: str, target: str) -> None:
-        """Hold back everything on the connections that `source` opens to `target`. The opposite link stays.
-
-        "clients" stands for all clients. If the link to a node is cut, requests do not arrive. If the link from a node
-        is cut, requests are applied, but responses do not arrive.
-
-        Raises:
-            ValueError: an unknown name.
-        """
-        self.links.cut(source, target)
-        self.timeline.add_fault(f"cut {source} > {target}")
-
-    async def heal(self) -> None:
-        """Restore all links. Data that was held back arrives late, as if TCP had sent it again."""
-        self.links.heal()
-        self.timeline.add_fault("heal")
+    def _silence(self, node_id: str) -> None:
+        self.links.silence(node_id)
 
     def _known(self, node_ids: Collection[str]) -> Collection[str]:
         for node_id in node_ids:

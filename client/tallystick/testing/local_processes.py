@@ -2,7 +2,8 @@
 
 - All processes and proxies end with the `async with` block. Data folders and logs stay in `folder`.
 - An exception in the `async with` block gets the ends of the nodes' logs as a note.
-- Status requests bypass the proxies, so that they reach disconnected nodes too.
+- Status requests bypass the proxies, so that they reach disconnected nodes too. They run on a thread of their
+  own, so that any event loop can ask.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import tallystick
 from tallystick import TLS, Client, Consistency, NodeStatus, Role, TallystickError
 from tallystick._forking import prepare
 from tallystick.schemas.known_schemas import SchemaKnowledge
+from tallystick.testing.loop_thread import LoopThread
 from tallystick.testing.network import LocalNetwork
 from tallystick.testing.node_process import LocalClusterError, NodePlan, NodeProcess, stored_cluster_id
 from tallystick.testing.ports import FreeAddresses
@@ -84,6 +86,7 @@ class LocalProcesses:
                 data_folder=folders[node_id],
             )
         self._observer: Client | None = None
+        self._observer_thread = LoopThread()
 
     def _plan(
         self,
@@ -158,7 +161,7 @@ class LocalProcesses:
                 node.kill()
         finally:
             if self._observer is not None:
-                await self._observer.close()
+                await self._observer_thread.close(self._observer.close)
             await self.links.stop()
             self._ports.close()
 
@@ -206,8 +209,9 @@ class LocalProcesses:
         """Return the status of a node, or None if it does not answer."""
         if self._observer is None:
             raise LocalClusterError("the cluster is not running: use it in `async with`")
+        address = self.nodes[node_id].plan.client_address
         try:
-            return await self._observer.status(self.nodes[node_id].plan.client_address, timeout_s=_STATUS_S)
+            return await self._observer_thread.run(self._observer.status(address, timeout_s=_STATUS_S))
         except TallystickError:
             return None
 
@@ -276,6 +280,7 @@ class LocalProcesses:
             AssertionError: they did not answer within `START_S`.
         """
         for node_id in node_ids:
+            await self.links.wake(node_id)
             self.nodes[node_id].start()
 
         async def all_answer() -> bool:

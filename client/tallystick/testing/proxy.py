@@ -3,6 +3,9 @@
 - `cut` forwards nothing and closes nothing, like an unplugged cable, in one direction or both. Data sent meanwhile
   waits in the kernel, and arrives after `heal`, late, as if TCP had sent it again.
 - `reset` closes all connections, and refuses new ones until `heal`.
+- `silence` discards all data, and tells neither end when the other is gone, like a machine without power.
+
+Connections are served by the event loop that accepts them. Faults can be set from any thread or event loop.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ import contextlib
 import functools
 from typing import Final
 
-_CHUNK_BYTES: Final = 64 * 1024
+from tallystick.testing.proxy_direction import Direction, discard
+
 _RECORDED_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
@@ -26,6 +30,8 @@ class Proxy:
 
     Attributes:
         recorded: data in both directions, up to 64 MiB, if `record` was set.
+        forth: the direction to the target.
+        back: the direction from the target.
     """
 
     def __init__(
@@ -33,15 +39,15 @@ class Proxy:
     ) -> None:
         self.listen: Final = listen
         self.recorded = bytearray()
+        self.forth: Final = Direction(self._seen)
+        self.back: Final = Direction(self._seen)
         self._target = target
         self._record = record
-        self._forth = asyncio.Event()
-        self._back = asyncio.Event()
         self._refusing = False
         self._second = second
         self._servers: list[asyncio.Server] = []
         self._connections: set[asyncio.Task[None]] = set()
-        self.heal()
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def start(self) -> None:
         """Start to accept connections."""
@@ -53,29 +59,43 @@ class Proxy:
             self._servers.append(await asyncio.start_server(accept, host, int(port)))
 
     async def stop(self) -> None:
-        """Stop, and close all connections."""
+        """Stop, and close all connections. Call it on the event loop of `start`."""
         for server in self._servers:
             server.close()
-        self._refusing = True
-        await self._drop_connections()
+        await self.reset()
 
     def cut(self, *, forth: bool = True, back: bool = True) -> None:
         """Stop forwarding without closing connections: to the target (`forth`), from the target (`back`), or both."""
         if forth:
-            self._forth.clear()
+            self.forth.is_cut = True
         if back:
-            self._back.clear()
+            self.back.is_cut = True
 
     async def reset(self) -> None:
         """Close all connections, and refuse new ones."""
         self._refusing = True
-        await self._drop_connections()
+        await self.drop()
 
     def heal(self) -> None:
-        """Forward data and accept connections again."""
+        """Forward data without faults, and accept connections again. A silence stays."""
         self._refusing = False
-        self._forth.set()
-        self._back.set()
+        self.forth.set(is_cut=False)
+        self.back.set(is_cut=False)
+
+    def silence(self) -> None:
+        """Discard all data until `wake`. Connections stay open, and new ones get no answer."""
+        self.forth.is_silent = self.back.is_silent = True
+
+    async def wake(self) -> None:
+        """End a silence. Its connections have lost data, so they are closed. Call it on the proxy's event loop."""
+        if self.forth.is_silent:
+            self.forth.is_silent = self.back.is_silent = False
+            await self._drop_connections()
+
+    async def drop(self) -> None:
+        """Close all connections. New ones are accepted."""
+        if self._connections and self._loop is not None:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._drop_connections(), self._loop))
 
     async def _drop_connections(self) -> None:
         tasks = list(self._connections)
@@ -89,6 +109,7 @@ class Proxy:
         if task is None or self._refusing:
             writer.transport.abort()
             return
+        self._loop = task.get_loop()
         self._connections.add(task)
         try:
             # asyncio's server would log a cancelled handler.
@@ -103,28 +124,23 @@ class Proxy:
         try:
             far_reader, far_writer = await asyncio.open_connection(host, int(port))
         except OSError:
+            if self.forth.is_silent:
+                await discard(reader)
             return
         pumps = [
-            asyncio.create_task(self._pump(reader, far_writer, self._forth)),
-            asyncio.create_task(self._pump(far_reader, writer, self._back)),
+            asyncio.create_task(self.forth.forward(reader, far_writer)),
+            asyncio.create_task(self.back.forward(far_reader, writer)),
         ]
         try:
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
+            if self.forth.is_silent:
+                await asyncio.wait(pumps)
         finally:
             far_writer.transport.abort()  # before any `await`, which may be cancelled
             for pump in pumps:
                 pump.cancel()
             await asyncio.gather(*pumps, return_exceptions=True)
 
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate: asyncio.Event) -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                await gate.wait()
-                data = await reader.read(_CHUNK_BYTES)
-                if not data:
-                    return
-                await gate.wait()
-                if self._record and len(self.recorded) < _RECORDED_BYTES_MAX:
-                    self.recorded += data
-                writer.write(data)
-                await writer.drain()
+    def _seen(self, data: bytes) -> None:
+        if self._record and len(self.recorded) < _RECORDED_BYTES_MAX:
+            self.recorded += data

@@ -27,6 +27,7 @@ from tallystick.testing.node_process import LocalClusterError
 
 if TYPE_CHECKING:
     from tallystick.testing.history import History
+    from tallystick.testing.link_faults import Partitioned
     from tallystick.testing.local_cluster import LocalCluster
     from tallystick.testing.timeline import Timeline
 
@@ -129,7 +130,7 @@ class SyncLocalCluster:
         place: str = CLIENTS,
         history: History | None = None,
     ) -> tallystick.sync.SyncClient:
-        """Return a blocking client. It starts with these nodes, or with all."""
+        """Return a blocking client. It starts with these nodes, or with all; see `LocalCluster.connect`."""
         inner = self._inner.connect(
             namespace,
             nodes=nodes,
@@ -144,14 +145,23 @@ class SyncLocalCluster:
         return tallystick.sync.SyncClient(Portal(), inner)
 
     def connect_beside(
-        self, node_id: str, namespace: str = "demo", *, timeout_s: float = TIMEOUT_S, actor: str = ""
+        self,
+        node_id: str,
+        namespace: str = "demo",
+        *,
+        timeout_s: float = TIMEOUT_S,
+        actor: str = "",
+        name: str = "",
+        history: History | None = None,
     ) -> tallystick.sync.SyncClient:
-        """Return a blocking client that reaches only this node.
+        """Return a blocking client that reaches only this node, and is on its side of every cut.
 
         Raises:
             ValueError: an unknown name.
         """
-        inner = self._inner.connect_beside(node_id, namespace, timeout_s=timeout_s, actor=actor)
+        inner = self._inner.connect_beside(
+            node_id, namespace, timeout_s=timeout_s, actor=actor, name=name, history=history
+        )
         return tallystick.sync.SyncClient(Portal(), inner)
 
     connect_via = connect_beside
@@ -211,6 +221,26 @@ class SyncLocalCluster:
         """Stop these nodes if they run, then start all, and wait until they answer."""
         self._run(self._inner.restart(*node_ids))
 
+    def rolling_restart(self) -> None:
+        """Restart the running nodes one by one, the leader last, each after the one before has caught up."""
+        self._run(self._inner.rolling_restart())
+
+    def power_cut(self, *node_ids: str) -> None:
+        """Kill nodes without telling their peers, and lose unsynced data; see `LocalCluster.power_cut`."""
+        self._run(self._inner.power_cut(*node_ids))
+
+    def jump_clock(self, node_id: str, offset_s: float) -> None:
+        """Set the offset of a node's wall clock; 0 ends it. See `LocalCluster.jump_clock`."""
+        self._run(self._inner.jump_clock(node_id, offset_s))
+
+    def fill_disk(self, node_id: str, room_bytes: int = 0) -> None:
+        """Limit the free space of a node's disk until `heal_disk`; see `LocalCluster.fill_disk`."""
+        self._run(self._inner.fill_disk(node_id, room_bytes))
+
+    def heal_disk(self, node_id: str) -> None:
+        """End `fill_disk`."""
+        self._run(self._inner.heal_disk(node_id))
+
     def add_node(self, node_id: str, *, flags: Sequence[str] = ()) -> None:
         """Start a new node, which can then be added; see `LocalCluster.add_node`."""
         self._run(self._inner.add_node(node_id, flags=flags))
@@ -223,12 +253,36 @@ class SyncLocalCluster:
         """Cut all links between the groups, in both directions; see `LocalCluster.partition`."""
         self._run(self._inner.partition(*groups))
 
+    def partitioned(self, *groups: Collection[str]) -> Partitioned:
+        """Return a `partition` for the time of a `with` block. Its end mends only its own cuts."""
+        return self._inner.partitioned(*groups)
+
     def cut(self, source: str, target: str) -> None:
         """Hold back what `source` sends to `target`; see `LocalCluster.cut`."""
         self._run(self._inner.cut(source, target))
 
+    def mend(self, source: str, target: str) -> None:
+        """End a cut in one direction. Data that was held back arrives."""
+        self._run(self._inner.mend(source, target))
+
+    def drop(self, one: str, other: str) -> None:
+        """Break the connections between two ends. They reconnect."""
+        self._run(self._inner.drop(one, other))
+
+    def delay(self, source: str, target: str, most_s: float, least_s: float = 0.0) -> None:
+        """Delay each message in one direction by a random time in this range; see `LocalCluster.delay`."""
+        self._run(self._inner.delay(source, target, most_s, least_s))
+
+    def lose(self, source: str, target: str, share: float) -> None:
+        """Lose each message in one direction with this probability; see `LocalCluster.lose`."""
+        self._run(self._inner.lose(source, target, share))
+
+    def fail_next(self, count: int = 1, *, client: str = CLIENTS, after_effect: bool = False) -> None:
+        """Make the next requests of these clients fail, before or after their effect; see `LocalCluster.fail_next`."""
+        self._run(self._inner.fail_next(count, client=client, after_effect=after_effect))
+
     def heal(self) -> None:
-        """Restore all links. Data that was held back arrives."""
+        """End all cuts, delays and losses, and `fail_next`. Data that was held back arrives."""
         self._run(self._inner.heal())
 
     def _run(self, coroutine: Coroutine[object, None, T]) -> T:

@@ -32,14 +32,14 @@ def _links() -> LocalNetwork:
 
 def _cut(links: LocalNetwork) -> set[str]:
     """The ways that are held, as `from>to`."""
-    held = {
-        f"{source}>{target}"
-        for (source, target), proxy in links._peers.items()
-        if not (proxy._forth.is_set() and proxy._back.is_set())
-    }
-    for node_id, proxy in links._clients.items():
-        held |= set() if proxy._forth.is_set() else {f"{CLIENTS}>{node_id}"}
-        held |= set() if proxy._back.is_set() else {f"{node_id}>{CLIENTS}"}
+    held = set()
+    for (opener, node), proxy in links._links.items():
+        if proxy.forth.is_cut:
+            held.add(f"{opener.place}>{node.place}")
+        if opener.place != CLIENTS:
+            assert proxy.back.is_cut == proxy.forth.is_cut
+        elif proxy.back.is_cut:
+            held.add(f"{node.place}>{CLIENTS}")
     return held
 
 

@@ -1,0 +1,42 @@
+"""An event loop on a thread of its own, so that a local cluster works whatever the test does with its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import TypeVar
+
+from tallystick._sync_portal import Portal
+
+T = TypeVar("T")
+
+
+class LoopThread:
+    """Runs coroutines for other threads and event loops. The thread starts with the first `run`."""
+
+    def __init__(self) -> None:
+        self._portal: Portal | None = None
+        self._is_closed = False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the thread has started, and is not closed."""
+        return self._portal is not None and not self._is_closed
+
+    async def run(self, coroutine: Coroutine[object, None, T]) -> T:
+        """Return the result of a coroutine, without blocking the caller's event loop."""
+        return await asyncio.wrap_future(self._started().submit(coroutine))
+
+    def wait(self, coroutine: Coroutine[object, None, T]) -> T:
+        """Block until a coroutine has ended, and return its result."""
+        return self._started().run(coroutine)
+
+    async def close(self, last: Callable[[], Coroutine[object, None, None]]) -> None:
+        """Run this last coroutine and end the thread. Afterwards `run` and `wait` raise `Unavailable`."""
+        self._is_closed = True
+        await asyncio.to_thread(self._started().close, last)
+
+    def _started(self) -> Portal:
+        if self._portal is None:
+            self._portal = Portal()
+        return self._portal
