@@ -343,7 +343,7 @@ class Connection:
         elif self._network.loses(way.source, way.target):
             self.break_off("a message was lost")
         elif way.end is not None:
-            self._network.trace.add(f"{way.source}>{way.target} {frame[0]} {frame[-1]}")
+            self._network.trace.add(f"{way.source}>{way.target} {frame[0]} {frame[-1]}", frame)
             self._network.loop.call_soon(self._deliver, way, frame, context=way.context)
         elif way.context is _NOBODY:
             way.early.append(frame)  # else its end was closed

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 KEPT_LINES: Final = 2000
@@ -23,13 +23,17 @@ class Trace:
         self._hash = hashlib.sha256()
         self._kept: deque[str] = deque(maxlen=KEPT_LINES)
         self.count = 0
+        self.listener: Callable[[str, Sequence[object]], None] | None = None
+        """Called with each line, and the frame that it stands for, if any."""
 
-    def add(self, what: str) -> None:
-        """Add a line with the current time."""
+    def add(self, what: str, frame: Sequence[object] = ()) -> None:
+        """Add a line with the current time. Only the listener gets the frame."""
         line = f"{self._clock():.6f} {what}"
         self._hash.update(line.encode() + b"\n")
         self._kept.append(line)
         self.count += 1
+        if self.listener is not None:
+            self.listener(line, frame)
 
     @property
     def hash(self) -> str:
