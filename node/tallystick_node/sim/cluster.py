@@ -292,13 +292,15 @@ class SimCluster(Clients):
                 await self._wait_caught_up(node_id)
 
     async def _wait_caught_up(self, node_id: str) -> None:
-        """Wait until a node has applied all that is committed now; clients may go on writing."""
+        """Wait until a node, if it is a member, has applied all that is committed now; clients may go on writing."""
 
         async def of_leader() -> NodeStatus | None:
             leader = await self.leader()
             return None if leader is None else await self.status(leader)
 
         leader = await eventually(of_leader, within_s=START_S, what="a leader that a majority follows")
+        if all(member.node_id != node_id for member in leader.members):
+            return
 
         async def has_caught_up() -> bool:
             status = await self.status(node_id)
