@@ -89,6 +89,20 @@ def test_renewals_status_and_refusals_do_not_count():
     simulate(scenario)
 
 
+def test_a_run_that_waits_uses_up_no_failure():
+    async def scenario(cluster):
+        async def program(run):
+            await cluster.sleep(0.1)
+            cluster.fail_next()
+            await cluster.sleep(5)
+            return left(cluster)
+
+        assert await cluster.connect().agent("x").run(program) == 1
+        assert left(cluster) == 0
+
+    simulate(scenario)
+
+
 def test_heal_lets_an_answer_pass_that_is_on_its_way():
     async def scenario(cluster):
         cluster.fail_next(after_effect=True)
@@ -124,7 +138,7 @@ def test_streams_break_and_go_on_without_a_gap(after_effect):
 
         cluster.fail_next(2, after_effect=after_effect)
         async with aclosing(client.watch(agent="x", after=start)) as events:
-            seqs = [(await anext(events)).seq for _ in range(6)]
+            seqs = [(await anext(events)).mutation.seq for _ in range(6)]
         assert (seqs, left(cluster)) == ([1, 2, 3, 4, 5, 6], 0)
 
     simulate(scenario)

@@ -2,7 +2,7 @@
 
 It works between a client's retries and its connections, so it is the same for every transport. A request is:
 
-- one attempt of a call, but not of a status request or a lease renewal;
+- one attempt of a call, but not of a status request, a lease renewal, or a run's check for a pause;
 - the opening of a watch, a download or a backup, also when the client opens it again by itself;
 - one append of an append stream, and the opening or one update of a shared document's stream. The stream then breaks.
 """
@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import grpc
 
+from tallystick._model.listings import PAUSES
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
 from tallystick.errors import Unavailable
-from tallystick.v1 import context_pb2, state_pb2
+from tallystick.v1 import context_pb2, lease_pb2, state_pb2
 
 if TYPE_CHECKING:
     from tallystick import Client
@@ -136,6 +137,8 @@ class _Channel:
         return _wrapped(method, self._channel.stream_stream(method, **serializers), self._two_way)
 
     def _unary(self, plain: Callable[..., Any], request: object, **options: object) -> object:
+        if isinstance(request, lease_pb2.DescribeLeaseRequest) and request.agent.agent.startswith(PAUSES):
+            return plain(request, **options)  # each run polls this in the background
         is_dropped, plan = self._requests.begin()
         if is_dropped:  # as when the client cannot connect: it knows that nothing was applied
             raise AttemptError(Failure(Unavailable(_NOT_SENT)))

@@ -6,13 +6,13 @@ fault of its place, which is "clients" or a node, is applied to them too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import permutations, product
-from types import TracebackType
 from typing import Final, TypeAlias
 
 from tallystick.testing.fail_next import FailNext
+from tallystick.testing.link_faults import Partitioned
 from tallystick.testing.timeline import Timeline
 from tallystick_node.sim.done import DONE, Done
 from tallystick_node.sim.network import CLIENTS, Network
@@ -239,32 +239,6 @@ class LinkFaults:
         for name in names:
             if name not in self._ends():
                 raise ValueError(f"{name!r} is none of {', '.join(self._ends())}")
-
-
-class Partitioned:
-    """A partition that lasts for a `with` or `async with` block."""
-
-    def __init__(self, begin: Callable[[], AbstractContextManager[None]]) -> None:
-        self._begin = begin
-        self._entered: list[AbstractContextManager[None]] = []
-
-    def __enter__(self) -> None:
-        block = self._begin()
-        block.__enter__()
-        self._entered.append(block)
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._entered.pop().__exit__(None, None, None)
-
-    async def __aenter__(self) -> None:
-        self.__enter__()
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.__exit__(kind, error, trace)
 
 
 def _text(groups: Sequence[Collection[str]]) -> str:
