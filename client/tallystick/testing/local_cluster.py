@@ -331,7 +331,7 @@ class LocalCluster(MachineFaults, LinkFaults):
                 await self._wait_caught_up(node_id)
 
     async def _wait_caught_up(self, node_id: str) -> None:
-        """Wait until a node has applied all that is committed now; clients may go on writing."""
+        """Wait until a node has applied all that is committed now; clients may still write."""
 
         async def of_leader() -> NodeStatus | None:
             leader = await self.leader()

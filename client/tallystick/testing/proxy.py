@@ -3,7 +3,7 @@
 - `cut` forwards nothing and closes nothing, like an unplugged cable, in one direction or both. Data sent meanwhile
   waits in the kernel, and arrives after `heal`, late, as if TCP had sent it again.
 - `reset` closes all connections, and refuses new ones until `heal`.
-- `silence` discards all data, and tells neither end when the other is gone, like a machine without power.
+- `silence` discards all data, and hides from each end that the other is gone, like a machine without power.
 
 Connections are served by the event loop that accepts them. Faults can be set from any thread or event loop.
 """
