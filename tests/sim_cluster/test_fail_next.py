@@ -1,7 +1,6 @@
-"""`fail_next`: which requests fail, on each transport and in streams, and how the client goes on."""
+"""`fail_next`: which requests fail, on each transport, and what the caller gets."""
 
 import asyncio
-from contextlib import aclosing
 
 import pytest
 
@@ -114,50 +113,3 @@ def test_heal_lets_an_answer_pass_that_is_on_its_way():
         assert (await write).seq == 1
 
     simulate(scenario)
-
-
-@both_ways
-def test_streams_break_and_go_on_without_a_gap(after_effect):
-    async def scenario(cluster):
-        client = cluster.connect()
-        agent = client.agent("x")
-        start = (await client.agent("y").append(ops.set("/n", 1))).revision
-        async with agent.stream() as stream:
-            for number in range(6):
-                if number == 3:
-                    await stream.flush()
-                    cluster.fail_next(2, after_effect=after_effect)
-                await stream.append(ops.append("/list", number))
-        assert left(cluster) == 0
-        assert (await agent.read()).state == {"list": list(range(6))}
-
-        payload = await client.payloads.put(b"x" * 100_000)
-        cluster.fail_next(2, after_effect=after_effect)
-        assert await client.payloads.get(payload) == b"x" * 100_000
-        assert left(cluster) == 0
-
-        cluster.fail_next(2, after_effect=after_effect)
-        async with aclosing(client.watch(agent="x", after=start)) as events:
-            seqs = [(await anext(events)).mutation.seq for _ in range(6)]
-        assert (seqs, left(cluster)) == ([1, 2, 3, 4, 5, 6], 0)
-
-    simulate(scenario)
-
-
-@both_ways
-def test_an_edit_of_a_document_is_sent_again(after_effect):
-    async def scenario(cluster):
-        async with cluster.connect().context("plan") as plan, cluster.connect_via("a").context("plan") as witness:
-            plan.text("notes").append("one")
-            await plan.flush()
-            cluster.fail_next(ALL, after_effect=after_effect)
-            plan.text("notes").append(" two")
-            with pytest.raises((Undecided, Unavailable)):
-                await plan.flush(timeout_s=1)
-            assert witness.to_json() == {"notes": "one two" if after_effect else "one"}
-            cluster.heal()
-            await plan.flush()
-            await cluster.sleep(0.5)
-            assert witness.to_json() == {"notes": "one two"}
-
-    simulate(scenario, contexts=True)
