@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
+from tallystick.testing.shrink import shrink
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.sim.disk import SimFile
-from tallystick_node.sim.shrink import shrink
 from tests.simulation.runs import fails_alike, replay_command
 from tests.simulation.script import Step
 from tests.simulation.seed import Plan, SeedFailed, SeedPassed, run_seed

@@ -1,4 +1,4 @@
-"""Draws scripts of faults from a seed."""
+"""Draws scripts of faults from a seed: the kinds of the public test kit, and those that only the simulation has."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import permutations
 from typing import Final
 
+from tallystick.testing import nemesis
+from tallystick.testing.fault import Fault
 from tallystick_node.sim.network import CLIENTS
-from tests.simulation.script import CLOCK_STOOD, LEADER, Step
+from tests.simulation.script import CLOCK_STOOD, Step
 
 _GAP_S: Final = (0.05, 1.2)
 _QUIET_S: Final = 1.0
 """Maximum time before the first fault."""
-_MINUTE_S: Final = 60.0
-_DAY_S: Final = 86_400.0
 SPARES: Final = ("x", "y")
 """Nodes that are added to clusters whose members change."""
 
 
-class Nemesis:
+class Nemesis(nemesis.Nemesis):
     """Draws scripts.
 
     Args:
@@ -28,8 +28,7 @@ class Nemesis:
     """
 
     def __init__(self, rng: random.Random, node_ids: Sequence[str], kinds: Sequence[str]) -> None:
-        self._rng = rng
-        self._nodes = list(node_ids)
+        super().__init__(rng, node_ids)
         self._kinds = list(kinds)
         self._steps: list[Step] = []
         self._rotten: str | None = None
@@ -69,27 +68,11 @@ class Nemesis:
         while at_s < seconds and self._kinds:
             _ALL_DRAWS[self._rng.choice(self._kinds)](self, at_s)
             at_s += self._rng.uniform(*_GAP_S)
-        return sorted(Step(round(step.at_s, 3), step.kind, step.args) for step in self._steps if step.at_s < seconds)
+        ends = {_end(fault) for fault in self.faults} - {None}  # delays that were drawn together share one `heal`
+        steps = (*self._steps, *map(_beginning, self.faults), *ends)
+        return sorted(Step(round(step.at_s, 3), step.kind, step.args) for step in steps if step.at_s < seconds)
 
     # Kinds of faults.
-
-    def kill(self, at_s: float) -> None:
-        """Kill a process, and restart it soon."""
-        victim = self._victim()
-        self._add(at_s, "kill", victim)
-        self._add(at_s + self._rng.uniform(0.05, 2.0), "start", victim)
-
-    def stop(self, at_s: float) -> None:
-        """Shut down a process, and restart it."""
-        victim = self._victim()
-        self._add(at_s, "stop", victim)
-        self._add(at_s + self._rng.uniform(0.05, 4.0), "start", victim)
-
-    def power_cut(self, at_s: float) -> None:
-        """Cut the power of a machine."""
-        victim = self._victim()
-        self._add(at_s, "power_cut", victim)
-        self._add(at_s + self._rng.uniform(0.05, 2.0), "start", victim)
 
     def blackout(self, at_s: float) -> None:
         """Cut the power of several machines at once, and restart them one by one."""
@@ -104,55 +87,11 @@ class Nemesis:
         self._add(at_s, "power_cut", victim)
         self._add(at_s + self._rng.uniform(6.0, 14.0), "start", victim)
 
-    def pause(self, at_s: float) -> None:
-        """Pause a process for a while."""
-        victim = self._victim()
-        self._add(at_s, "pause", victim)
-        self._add(at_s + self._rng.choice((0.3, 1.0, 3.0, 8.0)) * self._rng.random(), "resume", victim)
-
     def suspend(self, at_s: float) -> None:
         """Suspend a machine, including its clock."""
         victim = self._victim()
         self._add(at_s, "pause", victim)
         self._add(at_s + self._rng.choice((1.0, 5.0)) * self._rng.random(), "resume", victim, CLOCK_STOOD)
-
-    def partition(self, at_s: float) -> None:
-        """Split the nodes into two groups; clients reach both or one of them."""
-        names = self._rng.sample(self._nodes, len(self._nodes))
-        border = self._rng.randint(1, len(names)) if len(names) > 1 else 1
-        one, other = sorted(names[:border]), sorted(names[border:])
-        if self._rng.random() < 0.3:
-            one.append(CLIENTS)
-        self._add(at_s, "partition", *(",".join(group) for group in (one, other) if group))
-        self._heal_after(at_s)
-
-    def one_way(self, at_s: float) -> None:
-        """Block one direction between two places."""
-        source, target = self._pair()
-        self._add(at_s, "cut", source, target)
-        self._add(at_s + self._some_s(), "mend", source, target)
-
-    def partial(self, at_s: float) -> None:
-        """Block both directions between two places; all others reach both."""
-        one, other = self._pair()
-        ends_s = at_s + self._some_s()
-        for source, target in ((one, other), (other, one)):
-            self._add(at_s, "cut", source, target)
-            self._add(ends_s, "mend", source, target)
-
-    def drop(self, at_s: float) -> None:
-        """Break connections between two places several times."""
-        one, other = self._pair()
-        for _ in range(self._rng.randint(1, 6)):
-            self._add(at_s, "drop", one, other)
-            at_s += self._rng.uniform(0.0, 0.3)
-
-    def delay(self, at_s: float) -> None:
-        """Delay some directions, so that messages of different connections are reordered."""
-        for _ in range(self._rng.randint(1, 4)):
-            source, target = self._pair()
-            self._add(at_s, "delay", source, target, self._rng.choice(("0.02", "0.1", "0.4")))
-        self._heal_after(at_s)
 
     def slow_disk(self, at_s: float) -> None:
         """Slow down syncs."""
@@ -164,12 +103,6 @@ class Nemesis:
         """Block syncs."""
         node = self._node()
         self._add(at_s, "stick_disk", node)
-        self._add(at_s + self._some_s(), "heal_disk", node)
-
-    def full_disk(self, at_s: float) -> None:
-        """Leave little or no free disk space."""
-        node = self._node()
-        self._add(at_s, "fill_disk", node, str(self._rng.choice((0, 500, 5_000, 50_000))))
         self._add(at_s + self._some_s(), "heal_disk", node)
 
     def rot(self, at_s: float) -> None:
@@ -251,13 +184,6 @@ class Nemesis:
         self._add(at_s + 0.1, "rot_state", node)
         self._add(at_s + self._some_s(), "start", node)
 
-    def jump(self, at_s: float) -> None:
-        """Change one wall clock, or all of them, as a wrong time server would."""
-        offset_s = self._rng.choice((0.0, 0.5, -0.5, _MINUTE_S, -_MINUTE_S, _DAY_S, -_DAY_S))
-        node = self._node()
-        for each in self._nodes if abs(offset_s) == _MINUTE_S else (node,):
-            self._add(at_s, "jump", each, f"{offset_s:g}")
-
     def late(self, at_s: float) -> None:
         """Deliver some Raft messages late and in any order."""
         source, target = self._rng.sample(self._nodes, 2) if len(self._nodes) > 1 else self._nodes * 2
@@ -309,22 +235,31 @@ class Nemesis:
     def _add(self, at_s: float, kind: str, *args: str) -> None:
         self._steps.append(Step(at_s, kind, args))
 
-    def _heal_after(self, at_s: float) -> None:
-        self._add(at_s + self._some_s(), "heal")
 
-    def _some_s(self) -> float:
-        return self._rng.choice((0.3, 1.5, 6.0)) * self._rng.random()
+_ENDS: Final = {  # the action that ends a fault, and how many of the fault's arguments it takes
+    "kill": ("start", 1),
+    "stop": ("start", 1),
+    "power_cut": ("start", 1),
+    "pause": ("resume", 1),
+    "partition": ("heal", 0),
+    "cut": ("mend", 2),
+    "delay": ("heal", 0),
+    "fill_disk": ("heal_disk", 1),
+}
 
-    def _node(self) -> str:
-        return self._rng.choice(self._nodes)
 
-    def _victim(self) -> str:
-        return LEADER if self._rng.random() < 0.5 else self._node()
+def _beginning(fault: Fault) -> Step:
+    words = (
+        ",".join(arg) if isinstance(arg, tuple) else arg if isinstance(arg, str) else f"{arg:g}" for arg in fault.args
+    )
+    return Step(fault.at_s, "jump" if fault.kind == "jump_clock" else fault.kind, tuple(words))
 
-    def _pair(self) -> tuple[str, str]:
-        places = self._nodes if self._rng.random() < 0.8 and len(self._nodes) > 1 else [*self._nodes, CLIENTS]
-        one, other = self._rng.sample(places, 2)
-        return one, other
+
+def _end(fault: Fault) -> Step | None:
+    if fault.for_s is None:
+        return None
+    kind, count = _ENDS[fault.kind]
+    return Step(fault.at_s + fault.for_s, kind, fault.args[:count])
 
 
 _DRAWS: Final[Mapping[str, Callable[[Nemesis, float], None]]] = {

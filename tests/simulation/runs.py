@@ -13,7 +13,7 @@ from typing import Final
 
 import click
 
-from tallystick_node.sim.shrink import shrink
+from tallystick.testing.shrink import shrink
 from tests.simulation.script import Step
 from tests.simulation.seed import Plan, SeedFailed, SeedPassed, run_seed
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick_node.sim.shrink import shrink
+from tallystick.testing.shrink import shrink
 from tests.simulation.nemesis import KINDS, Nemesis
 from tests.simulation.script import Step, load_script
 
