@@ -44,28 +44,41 @@ from tallystick.testing.sessions import check_sessions
 from tallystick.testing.watches import Event, Stream, check_watch
 
 if TYPE_CHECKING:
+    from tallystick.testing.fault import Fault
+    from tallystick.testing.fault_search import FailureFound, find, replay
+    from tallystick.testing.fault_strategy import fault_lists
+    from tallystick.testing.faults_from_seed import faults
     from tallystick.testing.flaky_calls import Injected
     from tallystick.testing.flaky_client import FlakyClient, SyncFlakyClient, flaky
     from tallystick.testing.local_cluster import LocalCluster
     from tallystick.testing.node_process import LocalClusterError
+    from tallystick.testing.repeatable import NotRepeatable, check_repeatable
     from tallystick.testing.runs import run
     from tallystick.testing.sim_cluster import Deadlock, SimCluster, SimulationFailed
     from tallystick.testing.sync_cluster import SyncLocalCluster
     from tallystick.testing.wait import eventually
 
 _ON_DEMAND: Final = {
+    "Deadlock": "sim_cluster",
+    "FailureFound": "fault_search",
+    "Fault": "fault",
+    "FlakyClient": "flaky_client",
+    "Injected": "flaky_calls",
     "LocalCluster": "local_cluster",
     "LocalClusterError": "node_process",
-    "Deadlock": "sim_cluster",
+    "NotRepeatable": "repeatable",
     "SimCluster": "sim_cluster",
     "SimulationFailed": "sim_cluster",
-    "SyncLocalCluster": "sync_cluster",
-    "eventually": "wait",
-    "run": "runs",
-    "flaky": "flaky_client",
-    "FlakyClient": "flaky_client",
     "SyncFlakyClient": "flaky_client",
-    "Injected": "flaky_calls",
+    "SyncLocalCluster": "sync_cluster",
+    "check_repeatable": "repeatable",
+    "eventually": "wait",
+    "fault_lists": "fault_strategy",
+    "faults": "faults_from_seed",
+    "find": "fault_search",
+    "flaky": "flaky_client",
+    "replay": "fault_search",
+    "run": "runs",
 }
 """Names that are imported on first use, since they load the client or start programs, with their modules."""
 
@@ -76,6 +89,8 @@ __all__ = [
     "Consistency",
     "Deadlock",
     "Event",
+    "FailureFound",
+    "Fault",
     "FlakyClient",
     "History",
     "Injected",
@@ -83,6 +98,7 @@ __all__ = [
     "LocalCluster",
     "LocalClusterError",
     "Model",
+    "NotRepeatable",
     "Observation",
     "Operation",
     "Outcome",
@@ -98,14 +114,19 @@ __all__ = [
     "check_agreement",
     "check_convergence",
     "check_linearizability",
+    "check_repeatable",
     "check_revisions",
     "check_sessions",
     "check_watch",
     "check_witness",
     "counter",
     "eventually",
+    "fault_lists",
+    "faults",
+    "find",
     "flaky",
     "register",
+    "replay",
     "run",
     "steps",
 ]
