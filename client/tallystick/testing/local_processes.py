@@ -2,8 +2,7 @@
 
 - All processes and proxies end with the `async with` block. Data folders and logs stay in `folder`.
 - An exception in the `async with` block gets the ends of the nodes' logs as a note.
-- Status requests bypass the proxies, so that they reach disconnected nodes too. They run on a thread of their
-  own, so that any event loop can ask.
+- Status requests bypass the proxies, so that they reach disconnected nodes too.
 """
 
 from __future__ import annotations
@@ -17,21 +16,19 @@ from types import TracebackType
 from typing import Final, Self
 
 import tallystick
-from tallystick import TLS, Client, Consistency, NodeStatus, Role, TallystickError
+from tallystick import TLS, Client, Consistency, NodeStatus, Role
 from tallystick._forking import prepare
 from tallystick.schemas.known_schemas import SchemaKnowledge
-from tallystick.testing.loop_thread import LoopThread
 from tallystick.testing.network import LocalNetwork
 from tallystick.testing.node_process import LocalClusterError, NodePlan, NodeProcess, stored_cluster_id
 from tallystick.testing.ports import FreeAddresses
+from tallystick.testing.status_client import StatusClient
 from tallystick.testing.wait import eventually
 
 START_S: Final = 60.0
 """Timeout for starting nodes and electing a leader, long enough for a busy machine."""
 TIMEOUT_S: Final = 20.0
 """Default timeout of a client's calls, long enough for an election on a busy machine."""
-
-_STATUS_S: Final = 1.0
 
 
 class LocalProcesses:
@@ -85,8 +82,7 @@ class LocalProcesses:
                 among=node_ids,
                 data_folder=folders[node_id],
             )
-        self._observer: Client | None = None
-        self._observer_thread = LoopThread()
+        self._observer: StatusClient | None = None
 
     def _plan(
         self,
@@ -126,9 +122,7 @@ class LocalProcesses:
             await self.links.start()
             for node in self.nodes.values():
                 node.start()
-            self._observer = tallystick.connect(
-                [node.plan.client_address for node in self.nodes.values()], namespace="observer", tls=self._tls
-            )
+            self._observer = StatusClient([node.plan.client_address for node in self.nodes.values()], self._tls)
             await self._until_started()
         except BaseException as error:
             await self._close(error)
@@ -161,7 +155,7 @@ class LocalProcesses:
                 node.kill()
         finally:
             if self._observer is not None:
-                await self._observer_thread.close(self._observer.close)
+                await self._observer.close()
             await self.links.stop()
             self._ports.close()
 
@@ -209,11 +203,7 @@ class LocalProcesses:
         """Return the status of a node, or None if it does not answer."""
         if self._observer is None:
             raise LocalClusterError("the cluster is not running: use it in `async with`")
-        address = self.nodes[node_id].plan.client_address
-        try:
-            return await self._observer_thread.run(self._observer.status(address, timeout_s=_STATUS_S))
-        except TallystickError:
-            return None
+        return await self._observer.status(self.nodes[node_id].plan.client_address)
 
     async def statuses(self, among: Collection[str] | None = None) -> list[NodeStatus]:
         """Return the status of all nodes that answer; only of these, if given."""

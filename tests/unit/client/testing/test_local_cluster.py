@@ -13,6 +13,7 @@ from itertools import permutations
 
 import pytest
 
+from tallystick.testing.link_rules import CLIENT_ENDS_MAX, End
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.network import CLIENTS, LocalNetwork
 from tallystick.testing.node_process import LocalClusterError
@@ -266,6 +267,77 @@ async def test_what_is_held_back_on_the_way_home_has_happened() -> None:
             await asyncio.wait_for(reader.read(100), 0.1)
         echo.proxy.heal()
         assert await asyncio.wait_for(reader.read(100), WITHIN_S) == b"2"
+
+
+async def test_delayed_data_keeps_its_order_and_arrives_before_the_end_of_its_connection() -> None:
+    async with _echo() as (echo, _, writer):
+        echo.proxy.forth.set(is_cut=False, delay_s=(0.0, 0.05))
+        for number in range(50):
+            writer.write(bytes([number]))
+            await asyncio.sleep(0.001)
+        writer.write_eof()
+        await echo.has_heard(b"1" + bytes(range(50)))
+
+
+async def test_delayed_data_waits_for_a_later_cut_and_not_for_a_delay_that_has_ended() -> None:
+    async with _echo() as (echo, reader, writer):
+        echo.proxy.forth.set(is_cut=False, delay_s=(3600, 3600))
+        writer.write(b"2")
+        for _ in range(2):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(reader.read(100), 0.1)
+            echo.proxy.forth.set(is_cut=True)
+        await asyncio.to_thread(echo.proxy.heal)
+        assert await asyncio.wait_for(reader.read(100), WITHIN_S) == b"2"
+
+
+async def test_a_silent_link_passes_nothing_and_resets_its_connections_at_the_end() -> None:
+    async with _echo() as (echo, reader, writer):
+        echo.proxy.silence()
+        echo.proxy.heal()
+        writer.write(b"2")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.read(100), 0.1)
+        await echo.proxy.wake()
+        with contextlib.suppress(ConnectionResetError):
+            assert await asyncio.wait_for(reader.read(100), WITHIN_S) == b""
+        assert echo.heard == b"1"
+
+
+async def test_a_link_is_silent_until_both_its_nodes_have_power() -> None:
+    links = _links()
+    links.silence("a")
+    links.silence("b")
+    await links.wake("a")
+    silent = {(one.place, other.place) for (one, other), link in links._links.items() if link.forth.is_silent}
+    assert silent == {(CLIENTS, "b"), *(pair for pair in permutations("abcd", 2) if "b" in pair)}
+    await links.stop()
+
+
+def test_a_delay_concerns_one_direction_of_both_links_of_two_nodes() -> None:
+    links = _links()
+    with links.changing() as rules:
+        rules.delay("a", "b", 2, 1)
+        for most_s, least_s in ((1, 2), (-1, 0), (float("nan"), 0), (float("inf"), 0)):
+            with pytest.raises(ValueError, match="least_s <= most_s"):
+                rules.delay("a", "b", most_s, least_s)
+    of_a, of_b = links._links[End("a"), End("b")], links._links[End("b"), End("a")]
+    assert (of_a.forth.delay_s, of_a.back.delay_s, of_b.forth.delay_s, of_b.back.delay_s) == (
+        (1, 2),
+        None,
+        None,
+        (1, 2),
+    )
+
+
+def test_names_and_places_of_clients_are_checked() -> None:
+    cluster = LocalCluster()
+    with pytest.raises(ValueError, match="the place 'x' is not one of clients, a, b, c"):
+        cluster.connect(place="x")
+    for number in (*range(CLIENT_ENDS_MAX), 0):
+        cluster.connect(name=f"client {number}")
+    with pytest.raises(ValueError, match="at most 100 names"):
+        cluster.connect(name="one more")
 
 
 async def test_who_waits_in_vain_is_told_what_for() -> None:
