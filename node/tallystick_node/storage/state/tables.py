@@ -112,6 +112,7 @@ class SqlTables:
         self.waiting_bytes = 0
         self._logs: dict[Target, StoredLog] = {}
         self._keys: dict[tuple[int, str], tuple[int, RememberedKey]] = {}
+        self._logs_with_keys: set[int] = set()  # of `_keys`, so that loading the keys of other logs needs no scan
         self._keys_in_use = KeysInUse(self._keys_of)
         self.contexts = SqlContextTables(sql)
         self.leases = SqlLeaseTables(sql)
@@ -165,6 +166,7 @@ class SqlTables:
         """Restore the buffered rows of a transaction that was rolled back."""
         self._events, self.waiting_bytes = waiting.events, waiting.size_bytes
         self._logs, self._keys = waiting.logs, waiting.keys
+        self._logs_with_keys = {log for log, _ in waiting.keys}
         self.leases.put_back(waiting.leases, waiting.held_count)
         self.position, self.last_log, self.agents = waiting.position, waiting.last_log, waiting.agents
 
@@ -183,6 +185,7 @@ class SqlTables:
             ]
             self._sql.execute_many("INSERT INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
             self._keys.clear()
+            self._logs_with_keys.clear()
         if self._logs:
             self._sql.execute_many(LOG_UPSERT, [log_row(stored) for stored in self._logs.values()])
             self._logs.clear()
@@ -300,6 +303,7 @@ class SqlTables:
 
     def remember(self, log_number: int, key_number: int, key: str, what: RememberedKey) -> None:
         self._keys[log_number, key] = (key_number, what)
+        self._logs_with_keys.add(log_number)
         self._keys_in_use.add(log_number, key, is_first=key_number == 0)
 
     def forget_keys(self, log_number: int, below: int) -> None:
@@ -398,10 +402,9 @@ class SqlTables:
         return stored.head_position if stored is not None and stored.record.hash == log.hash else 0
 
     def _keys_of(self, log_number: int, limit: int | None) -> list[str]:
-        rows = self._sql.rows(
-            "SELECT key FROM keys WHERE log = ? LIMIT ?", (log_number, limit if limit is not None else -1)
-        )
-        return [row[0] for row in rows] + [key for log, key in self._keys if log == log_number]
+        rows = self._sql.rows("SELECT key FROM keys WHERE log = ? LIMIT ?", (log_number, limit or -1))
+        buffered = self._keys if log_number in self._logs_with_keys else ()
+        return [row[0] for row in rows] + [key for log, key in buffered if log == log_number]
 
     def _find_event(self, position: int) -> Event | None:
         self.flush()

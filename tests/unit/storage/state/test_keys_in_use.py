@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tallystick_node.storage import limits
+from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.keys_in_use import FEW_KEYS, LOOK_UPS_BEFORE_LOADING, KeysInUse
+from tests.unit.storage.state.helpers import append, apply_each, set_op
 
 
 class Stored:
@@ -81,3 +85,38 @@ def test_forgets_what_it_is_told_to() -> None:
     keys.clear()
     assert keys.count == 0
     assert (keys.may_have(2, "x"), stored.loaded) == (False, [1, 2])
+
+
+def write(agent: str):
+    return append([set_op("/x", "1")], agent=agent, key="k")
+
+
+@pytest.mark.parametrize("fails_between", [False, True])
+def test_retry_finds_a_buffered_key_of_a_log_that_left_the_cache(tmp_path: Path, monkeypatch, fails_between) -> None:
+    monkeypatch.setattr(limits, "LOGS_IN_MEMORY", 1)
+    database = Database.open(tmp_path / "state.db", waiting_commands=100)
+    first, _ = apply_each(database, write("a"), write("b"))
+    if fails_between:  # the retry writes the buffered rows, and the second entry rolls that back
+        entry = (database.applied_index + 1, 1, [write("a")], None)
+        with pytest.raises(ValueError, match="comes after"):
+            database.apply([entry, entry])
+    (again,) = apply_each(database, write("a"))
+    assert (again.outcome.replayed, again.outcome.position) == (True, first.outcome.position)
+    database.close()
+
+
+def test_keys_of_a_log_are_loaded_without_a_scan_of_the_buffered_keys_of_others(tmp_path: Path) -> None:
+    """A scan for each log would make the time of a large `apply` quadratic."""
+
+    class NotScanned(dict):
+        def __iter__(self):
+            pytest.fail("the buffered keys were scanned")
+
+    database = Database.open(tmp_path / "state.db", waiting_commands=100)
+    apply_each(database, write("a"))
+    database.commit()
+    apply_each(database, write("b"))
+    tables = database._tables
+    tables._keys = NotScanned(tables._keys)
+    assert tables._keys_of(1, None) == ["k"]
+    database.close()
