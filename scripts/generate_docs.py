@@ -37,6 +37,7 @@ from tallystick_node.contexts.replication import limits as peer_context_limits
 from tallystick_node.core import limits
 from tallystick_node.peers import limits as peer_limits
 from tallystick_node.storage import limits as storage_limits
+from tallystick_node.storage.encryption import limits as encryption_limits
 
 DOCS: Final = Path(__file__).resolve().parent.parent / "docs"
 NOTE: Final = "<!-- Made from {source} by scripts/generate_docs.py: change the code and run `make proto`. -->"
@@ -186,6 +187,9 @@ def _limits_page() -> str:
         "",
         "## Audit log",
         *_table(("limit", "value", "applies to"), _constant_rows(audit_limits)),
+        "",
+        "## Encryption",
+        *_table(("limit", "value", "applies to"), _constant_rows(encryption_limits)),
         "",
         "## Backups",
         *_table(("limit", "value", "applies to"), _constant_rows(backup_limits)),
