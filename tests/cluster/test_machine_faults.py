@@ -83,6 +83,8 @@ async def test_a_full_disk_refuses_writes_and_a_later_cluster_in_the_folder_has_
         for wrong in (
             cluster.jump_clock("z", 1),
             cluster.jump_clock("a", math.nan),
+            cluster.jump_clock("a", -time.time() - DAY_S),
+            cluster.jump_clock("a", 1e17),
             cluster.fill_disk("a", -1),
             cluster.heal_disk("z"),
             cluster.power_cut("a", "z"),

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import abc
 import math
+import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Final
 
 from tallystick.testing.local_processes import LocalProcesses
 from tallystick.testing.node_machine import NodeMachine
 from tallystick.testing.timeline import Timeline
+
+_YEAR_9999_S: Final = 253_370_764_800
 
 
 class MachineFaults(LocalProcesses, abc.ABC):
@@ -23,14 +27,14 @@ class MachineFaults(LocalProcesses, abc.ABC):
         The times in the node's log and audit log, and the checks of TLS handshakes, keep the true time.
 
         Raises:
-            ValueError: an unknown name, or an offset that is not finite.
+            ValueError: an unknown name, or an offset that moves the clock out of the years 1970 to 9998.
 
         Example:
             await cluster.jump_clock("a", 3600)  # a is an hour ahead, and raises the alarm CLOCK_SKEW
         """
         machine = self._machine(node_id)
-        if not math.isfinite(offset_s):
-            raise ValueError(f"offset_s must be a finite number of seconds, not {offset_s}")
+        if not 0 <= time.time() + offset_s < _YEAR_9999_S:
+            raise ValueError(f"the clock must be in the years 1970 to 9998, but offset_s is {offset_s}")
         machine.set_clock(offset_s)
         self.timeline.add_fault(f"jump_clock {node_id} {offset_s:+g} s")
 

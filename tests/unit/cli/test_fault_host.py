@@ -102,6 +102,15 @@ def test_a_power_cut_leaves_the_synced_part_of_a_segment(machine, host, journal)
     assert (journal / "older").read_bytes() == b"an older segment"
 
 
+def test_a_power_cut_ignores_the_record_of_an_earlier_file_with_the_same_inode(machine, host, journal):
+    with closing(host.files.open_append(journal / "one")) as file:
+        file.fdatasync()
+    (journal / "one").write_bytes(b"another file")
+    host.files.open_append(journal / "one").close()
+    machine.lose_unsynced()
+    assert (journal / "one").read_bytes() == b"another file"
+
+
 def test_data_from_before_a_start_counts_as_synced(machine, host, journal):
     with closing(host.files.open_append(journal / "one")) as file:
         file.write(b"killed")
@@ -126,10 +135,12 @@ def test_a_power_cut_leaves_the_database_of_its_last_checkpoint(tmp_path, journa
         for index in range(1, 31):
             database.apply([(index, 1, [append([set_op("/n", str(index))], key=f"k{index}")], None)])
             if index in checkpoints:
+                before_checkpoint = database.path.read_bytes()
                 database.checkpoint()
         assert database.durable_index <= left
         shutil.copytree(journal.parent, killed)
     if in_index is not None:
+        (killed / "state.db").write_bytes(before_checkpoint)
         with (killed / "state.db-shm").open("r+b") as file:
             file.seek(in_index[0])
             file.write(in_index[1])
