@@ -88,6 +88,11 @@ class LinkRules:
                 self._rules[way] = replace(rule, cut_by=set(rule.cut_by))
         return new
 
+    def forget_clients(self) -> None:
+        """Remove the clients that have a name."""
+        self._ends = [end for end in self._ends if not end.name]
+        self._rules = {way: rule for way, rule in self._rules.items() if not (way[0].name or way[1].name)}
+
     @property
     def names(self) -> tuple[str, ...]:
         """All names of ends."""

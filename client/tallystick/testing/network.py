@@ -112,6 +112,14 @@ class LocalNetwork:
             gone = [self._outgoing.pop(node_id), *(self._links.pop(way) for way in ways)]
         await self._thread.run(self._close(gone, ways))
 
+    async def forget_clients(self) -> None:
+        """Close and remove the links of the clients that have a name, so that the names are free again."""
+        with self._lock:
+            self._rules.forget_clients()
+            ways = [way for way in self._links if way[0].name]
+            gone = [self._links.pop(way) for way in ways]
+        await self._thread.run(self._close(gone, ways))
+
     async def _start(self, node_id: str) -> None:
         await self.client_link(node_id).start()
         await self._outgoing[node_id].start()
