@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 import warnings
 from typing import Final, NamedTuple, cast
 
@@ -38,8 +39,17 @@ class StepArguments:
                 f"step {name!r} was completed with the arguments {before.shown}, and a call with {now.shown} returns "
                 "its result: to run both, give each a name of its own",
                 RuntimeWarning,
-                stacklevel=stacklevel + 1,
+                stacklevel=stacklevel + 1 + _recording_frames(stacklevel),
             )
+
+
+def _recording_frames(stacklevel: int) -> int:
+    """Return 1 if the frame that `check` would blame belongs to the test kit, which records the call; else 0."""
+    try:
+        frame = sys._getframe(stacklevel + 1)  # noqa: SLF001 - documented, despite its name
+    except ValueError:
+        return 0
+    return int(frame.f_globals.get("__name__") == "tallystick.testing.recorded_client")
 
 
 class _Arguments(NamedTuple):

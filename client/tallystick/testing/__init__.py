@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Final
 from tallystick.testing.convergence import Observation, check_agreement, check_convergence
 from tallystick.testing.history import Call, Consistency, History, Kind, Operation, Outcome
 from tallystick.testing.linearizability import check_linearizability
-from tallystick.testing.models import Model, append_only_list, counter, register
+from tallystick.testing.models import Model, agent_log, append_only_list, counter, register
 from tallystick.testing.report import Budget, CheckFailed, Report, Verdict, Violation, steps
 from tallystick.testing.revision_check import check_revisions, check_witness
 from tallystick.testing.sessions import check_sessions
@@ -110,6 +110,7 @@ __all__ = [
     "SyncLocalCluster",
     "Verdict",
     "Violation",
+    "agent_log",
     "append_only_list",
     "check_agreement",
     "check_convergence",

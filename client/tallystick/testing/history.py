@@ -104,6 +104,13 @@ class Call:
         """Record that the outcome is unknown."""
         self._end(at_s, "undecided", None, None)
 
+    def resume(self, process: str | None = None) -> None:
+        """Take back the response, since the request is sent again with its idempotency key, perhaps by `process`."""
+        begun = self._operations[self._index]
+        self._operations[self._index] = replace(
+            begun, process=process or begun.process, returned_s=None, outcome="undecided", result=None, revision=None
+        )
+
     def _end(self, at_s: float, outcome: Outcome, result: JSON, revision: int | None) -> None:
         begun = self._operations[self._index]
         if begun.returned_s is not None:

@@ -121,7 +121,7 @@ class LocalCluster(MachineFaults, LinkFaults):
             self.timeline.close(error)
         finally:
             try:
-                await super().__aexit__(kind, error, trace)
+                await super().__aexit__(None, None, None)  # the timeline's note has the logs
             finally:
                 self._remove_folder()
 

@@ -11,13 +11,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Generic, TypeAlias, TypeVar
+from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from tallystick.testing.history import JSON, Operation
 
 S = TypeVar("S", bound=Hashable)
 Effect: TypeAlias = Callable[[S], S | None]
 Frozen: TypeAlias = str | int | float | tuple[Hashable, ...]
+
+OTHER_WRITES: Final = "other writes"
+"""In `agent_log`, the argument of a write after which the log may grow without recorded appends."""
+DELETED: Final = "deleted"
+"""In `agent_log`, the argument of a write after which the log may have been deleted, any number of times."""
+
+
+class LogEnd(NamedTuple):
+    """The state of `agent_log`: the last known mutation, and what may have happened besides recorded appends."""
+
+    seq: int = 0
+    hash: str = ""
+    unrecorded: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +78,63 @@ def counter(initial: int = 0) -> Model[int | float]:
 def append_only_list() -> Model[tuple[Frozen, ...]]:
     """Return the model of a list with read and append. Each step copies the list: use up to some thousand items."""
     return Model((), _list_effect)
+
+
+def agent_log(*, other_writers: bool = False) -> Model[LogEnd]:
+    """Return the model of an agent's log, for a history that `cluster.connect(history=...)` recorded.
+
+    Each append continues the log without a gap, and each read returns the seq and the hash of its end. After a step,
+    a turn, a stream, a transaction or an outbox, and on a branch, gaps are allowed: the log only may not go back. After
+    a deletion the model accepts any seq.
+
+    Args:
+        other_writers: allow gaps from the start, since clients without this history write too, or wrote before.
+
+    Example:
+        check_linearizability(history, agent_log()).raise_unless_valid()
+    """
+    return Model(LogEnd(unrecorded=OTHER_WRITES if other_writers else ""), _log_effect)
+
+
+def _log_effect(operation: Operation) -> Effect[LogEnd]:
+    argument, result = operation.argument, operation.result
+    if operation.kind == "write" and argument in (OTHER_WRITES, DELETED):
+        return lambda state: LogEnd(unrecorded=DELETED) if argument == DELETED else _with_other_writes(state)
+    end = None
+    if isinstance(result, dict) and isinstance(seq := result.get("seq"), int):
+        end = LogEnd(seq, str(result.get("hash") or ""))
+    if operation.kind == "read":
+        return lambda state: state if end is not None and _may_read(state, end) else None
+    count = argument.get("mutations") if isinstance(argument, dict) else None
+    if operation.kind != "append" or not isinstance(argument, dict) or not isinstance(count, int):
+        raise _foreign("log of an agent", operation)
+    if operation.outcome == "ok" and end is None:
+        return lambda _: None
+    return lambda state: _appended(state, count, argument.get("expected_seq"), end)
+
+
+def _with_other_writes(state: LogEnd) -> LogEnd:
+    return state._replace(unrecorded=state.unrecorded or OTHER_WRITES)
+
+
+def _may_read(state: LogEnd, seen: LogEnd) -> bool:
+    if state.unrecorded == DELETED:
+        return True
+    if seen.seq == state.seq:
+        return not (seen.hash and state.hash) or seen.hash == state.hash
+    return seen.seq > state.seq and state.unrecorded == OTHER_WRITES
+
+
+def _appended(state: LogEnd, count: int, expected_seq: JSON, end: LogEnd | None) -> LogEnd | None:
+    """Return the state after an append that answered with `end`, or that is undecided (None)."""
+    if state.unrecorded == DELETED or (end is None and state.unrecorded):
+        return state
+    if end is None:
+        return LogEnd(state.seq + count) if expected_seq in (None, state.seq) else state
+    before = end.seq - count
+    if state.unrecorded:  # a migration of the state may come between `expected_seq` and the append
+        return end._replace(unrecorded=OTHER_WRITES) if before >= state.seq else None
+    return end if before == state.seq and expected_seq in (None, before) else None
 
 
 def _register_effect(operation: Operation) -> Effect[Frozen]:

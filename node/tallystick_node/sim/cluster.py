@@ -180,7 +180,7 @@ class SimCluster(Clients):
             result = self.loop.run_until_complete(within())
             self.check()
         except BaseException as error:
-            error.add_note(self.timeline.report())
+            self.timeline.add_note(error)
             raise
         return result
 

@@ -1,0 +1,58 @@
+"""Says at which lines the tasks and threads of a test wait. Frames of libraries are left out."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import sysconfig
+import threading
+import traceback
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from types import FrameType
+from typing import Final
+
+PLACES_SHOWN: Final = 20
+"""A report has this many places."""
+FRAMES_SHOWN: Final = 5
+"""A place has this many frames, the innermost."""
+
+_AWAITS_FOLLOWED: Final = 200
+_LIBRARIES: Final = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib", "scripts")))
+_PACKAGES: Final = ("tallystick", "tallystick_node")
+
+
+def waiting_places(loops: Iterable[asyncio.AbstractEventLoop]) -> list[str]:
+    """Return a line for each place at which tasks of these loops, or other threads, are in the program's code."""
+    tasks = (task for loop in loops if not loop.is_closed() for task in asyncio.all_tasks(loop))
+    places = Counter(("task", _place(_awaiting(task))) for task in tasks)
+    for ident, frame in sys._current_frames().items():  # noqa: SLF001 - documented, despite its name
+        if ident != threading.get_ident():
+            places["thread", _place(reversed([each for each, _ in traceback.walk_stack(frame)]))] += 1
+    lines = (f"{count} {kind}{'s' * (count > 1)}: {place}" for (kind, place), count in places.items() if place)
+    return sorted(lines)[:PLACES_SHOWN]
+
+
+def _awaiting(task: asyncio.Task[object]) -> Iterator[FrameType]:
+    """Yield the frames of a suspended task, the outermost first."""
+    awaited: object = task.get_coro()
+    if getattr(awaited, "cr_running", False):
+        return
+    for _ in range(_AWAITS_FOLLOWED):
+        frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)
+        if frame is None:
+            return
+        yield frame
+        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
+
+
+def _place(frames: Iterable[FrameType]) -> str:
+    own = [frame for frame in frames if _is_of_program(frame)][-FRAMES_SHOWN:]
+    return " > ".join(f"{frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})" for frame in own)
+
+
+def _is_of_program(frame: FrameType) -> bool:
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    path = frame.f_code.co_filename
+    is_library = package in _PACKAGES or path.startswith(_LIBRARIES) or path.endswith((".pxi", ".pyx"))
+    return path in ("<string>", "<stdin>") or not is_library
