@@ -220,6 +220,8 @@ def test_wrong_arguments_are_refused_before_anything_happens():
             (lambda: cluster.partitioned(["booker"], ["booker"]).__enter__(), "twice"),
             (lambda: cluster.lose("clients", "a", 10), "between 0 and 1"),
             (lambda: cluster.lose("clients", "a", float("nan")), "between 0 and 1"),
+            (lambda: cluster.fill_disk("a", -1), "0 or more"),
+            (lambda: cluster.jump_clock("a", float("nan")), "finite"),
             (lambda: cluster.fail_next(-1), "whole number"),
             (lambda: cluster.fail_next(client="a"), "clients, booker"),
             (lambda: cluster.kill("a", "booker"), "none of a"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
@@ -63,8 +64,10 @@ class Faults(LinkFaults):
         return DONE
 
     def fill_disk(self, node_id: str, room_bytes: int = 0) -> Done:
-        """Limit the free space of the disk."""
+        """Limit the free space of the disk. Raises `ValueError` for a negative size."""
         (node,) = self._known([node_id])
+        if room_bytes < 0:
+            raise ValueError(f"room_bytes must be a number of bytes, 0 or more, not {room_bytes}")
         self._record(f"full disk {node_id} {room_bytes}", f"fill disk of {node_id}, {room_bytes} bytes left")
         node.machine.files.room_bytes = room_bytes
         return DONE
@@ -198,8 +201,10 @@ class Faults(LinkFaults):
     # Clocks.
 
     def jump_clock(self, node_id: str, offset_s: float) -> Done:
-        """Set the offset of the wall clock, positive or negative."""
+        """Set the offset of the wall clock, positive or negative. Raises `ValueError` unless it is finite."""
         (node,) = self._known([node_id])
+        if not math.isfinite(offset_s):
+            raise ValueError(f"offset_s must be a finite number of seconds, not {offset_s}")
         self._record(f"jump {node_id} {offset_s:g}", f"jump clock of {node_id} to {offset_s:+g} s")
         node.machine.wall_offset_s = offset_s
         return DONE
