@@ -2,7 +2,7 @@
 
 - The inputs are the responses to clients, the events that the watch received, and the committed logs.
 - Any result other than valid is a violation, and its history is saved for inspection.
-- Checks run on a thread, because the cluster's network proxies run on the event loop.
+- Checks run on a thread, because the workload's clients run on the event loop.
 """
 
 from __future__ import annotations
