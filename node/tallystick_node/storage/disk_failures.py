@@ -20,7 +20,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from tallystick import _sqlcipher
 from tallystick._system import sync_file
+from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
+from tallystick_node.storage.encryption.errors import KeysError
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError
 from tallystick_node.system import UNREADABLE, drop_cached
 
@@ -89,10 +92,17 @@ def forget_cached(path: Path) -> None:
 
 def _is_valid(path: Path) -> bool:
     """Return whether SQLite finds no damage in a database. Changes nothing."""
+    uri, data_keys = f"{path.absolute().as_uri()}?mode=ro", keys_for(path)
+    failure: type[Exception] = sqlite3.Error if data_keys is None else _sqlcipher.library().Error
     try:
-        with contextlib.closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as connection:
+        if data_keys is None:
+            connection = sqlite3.connect(uri, uri=True)
+        else:
+            key = key_for_salt(_sqlcipher.read_salt(path), data_keys, path)
+            connection = _sqlcipher.connect(uri, raw_key(key), uri=True)
+        with contextlib.closing(connection):
             return connection.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
-    except (sqlite3.Error, UnicodeDecodeError):
+    except (failure, UnicodeDecodeError, OSError, KeysError):
         return False
 
 

@@ -5,6 +5,7 @@
   bug and stays an error of sqlite3.
 - Statements that return rows are read to the end or closed, because an open one blocks WAL checkpoints.
 - Transactions are started and ended explicitly; sqlite3 starts none itself.
+- Below a folder of `encrypted_databases`, sqlcipher3 takes the place of sqlite3.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
+from tallystick import _sqlcipher
 from tallystick._private_files import make_private
 from tallystick._system import SQLITE_FULL_SYNC
 from tallystick_node.storage.disk_failures import disk_error
+from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError
 
 Row: TypeAlias = tuple[Any, ...]
@@ -73,6 +76,9 @@ class SqliteConnection:
         """Called once, before the next statement."""
         self._changes_before = 0
         self._uri = path.absolute().as_uri() + ("?mode=ro&immutable=1" if is_frozen else "")
+        self._data_keys = keys_for(path)
+        self._is_encrypted = False
+        self._failures = _FAILURES if self._data_keys is None else sqlcipher_failures()
         self._connection = self._connect()
 
     def reopen(self) -> None:
@@ -83,17 +89,31 @@ class SqliteConnection:
         try:
             if not self._is_frozen:
                 make_private(self.path)
-            connection = sqlite3.connect(
-                self._uri,
+            connection = self._open(
                 timeout=self._busy_timeout_s,
                 isolation_level=None,
                 check_same_thread=not self._is_shared,
                 uri=True,
             )
             connection.execute(SQLITE_FULL_SYNC).close()
-        except _FAILURES as error:
+        except self._failures as error:
             raise self._translate(error) from error
         return connection
+
+    def _open(self, **options: Any) -> sqlite3.Connection:
+        if self._data_keys is None:
+            connection: sqlite3.Connection = sqlite3.connect(self._uri, **options)
+            return connection
+        try:
+            salt = _sqlcipher.read_salt(self.path)
+        except OSError as error:
+            raise disk_error(self.path, error.strerror or str(error), is_content_unsure=True) from error
+        key = key_for_salt(salt, self._data_keys, self.path)
+        self._is_encrypted = key is not None
+        return _sqlcipher.connect(self._uri, raw_key(key), **options)
+
+    def _new_key(self) -> bytes | None:
+        return None if self._data_keys is None else raw_key(self._data_keys.newest.file_key("database"))
 
     @property
     def format(self) -> int:
@@ -139,7 +159,7 @@ class SqliteConnection:
         self.prepare()
         try:
             self._connection.execute(statement, values).close()
-        except _FAILURES as error:
+        except self._failures as error:
             raise self._translate(error) from error
 
     def execute_many(self, statement: str, rows: Iterable[tuple[Value, ...]]) -> None:
@@ -147,7 +167,7 @@ class SqliteConnection:
         self.prepare()
         try:
             self._connection.executemany(statement, rows).close()
-        except _FAILURES as error:
+        except self._failures as error:
             raise self._translate(error) from error
 
     def rows(self, statement: str, values: tuple[Value, ...] = ()) -> list[Row]:
@@ -155,7 +175,7 @@ class SqliteConnection:
         self.prepare()
         try:
             return self._connection.execute(statement, values).fetchall()
-        except _FAILURES as error:
+        except self._failures as error:
             raise self._translate(error) from error
 
     def row(self, statement: str, values: tuple[Value, ...] = ()) -> Row | None:
@@ -172,23 +192,43 @@ class SqliteConnection:
                 yield from cursor
             finally:
                 cursor.close()
-        except _FAILURES as error:
+        except self._failures as error:
             raise self._translate(error) from error
 
     def copy_to(self, target: Path, step_pages: int, between: Callable[[], None]) -> None:
         """Copy the database into a new file, without syncing it. `between` is called between the steps.
+
+        In a folder with keys, the copy has a new key.
 
         Raises:
             any error of `between`. After this or any other error the file is incomplete.
         """
         try:
             make_private(target)
-            with closing(sqlite3.connect(target, isolation_level=None)) as copy:
+            with closing(self._open_copy(target)) as copy:
                 # The caller syncs the file, or removes it after an error, so SQLite needs no journal.
                 copy.execute("PRAGMA journal_mode = OFF").close()
                 copy.execute("PRAGMA synchronous = OFF").close()
                 self._connection.backup(copy, pages=step_pages, progress=lambda *_: between())
-        except _FAILURES as error:
+            if self._data_keys is not None and not self._is_encrypted:  # pages are copied only between equal kinds
+                _sqlcipher.convert(target, None, self._new_key())
+        except self._failures as error:
+            raise self._translate(error) from error
+
+    def _open_copy(self, target: Path) -> sqlite3.Connection:
+        if self._data_keys is None:
+            return sqlite3.connect(target, isolation_level=None)
+        return _sqlcipher.connect(target, self._new_key() if self._is_encrypted else None, isolation_level=None)
+
+    def vacuum_into(self, target: Path) -> None:
+        """Write the database without its free pages into a new file, which has a new key in a folder with keys."""
+        make_private(target)
+        if self._data_keys is None:
+            self.execute("VACUUM INTO ?", (target.absolute().as_uri(),))
+            return
+        try:
+            _sqlcipher.export(self._connection, target, self._new_key())
+        except self._failures as error:
             raise self._translate(error) from error
 
     @contextmanager
@@ -197,8 +237,8 @@ class SqliteConnection:
         self._connection.set_progress_handler(should_stop, _STEPS_PER_CHECK)
         try:
             yield
-        except sqlite3.OperationalError as error:
-            if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
+        except self._failures as error:
+            if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_INTERRUPT:
                 raise
             raise InterruptedError(errno.EINTR, "stopped", str(self.path)) from None
         finally:
@@ -212,32 +252,38 @@ class SqliteConnection:
         """Close the connection. Closing the last one of a database also moves its WAL into the database."""
         try:
             self._connection.close()
-        except _FAILURES as error:
+        except self._failures as error:
             raise self._translate(error) from error
 
     def _translate(self, error: Exception) -> Exception:
-        code: int | None = getattr(error, "sqlite_errorcode", None)
-        if code is None:
-            # sqlite3 failed to decode text, of a row or of an error message, as UTF-8.
-            unreadable = isinstance(error, (sqlite3.OperationalError, UnicodeDecodeError))
-            return DatabaseDamagedError(self.path, str(error)) if unreadable else error
-        if code & _PRIMARY_CODE == sqlite3.SQLITE_FULL:
-            return DiskFullError(errno.ENOSPC, "no space on the disk for the database", str(self.path))
-        message = f"{error} [SQLite error {code}]"
-        if (
-            code & _PRIMARY_CODE in _DAMAGE
-            or code == sqlite3.SQLITE_IOERR_SHORT_READ
-            or str(error) in _DAMAGE_SENTENCES
-        ):
-            return DatabaseDamagedError(self.path, message, is_certain=False)
-        if code & _PRIMARY_CODE in _REFUSED:
-            return disk_error(
-                self.path,
-                message,
-                is_content_unsure=code in _UNSURE,
-                is_space_short=code == sqlite3.SQLITE_IOERR_SHMSIZE,
-            )
-        return error
+        return translate(error, self.path)
+
+
+def sqlcipher_failures() -> tuple[type[Exception], ...]:
+    """Return the errors of sqlcipher3 that `translate` takes."""
+    return (_sqlcipher.library().Error, UnicodeDecodeError)
+
+
+def translate(error: Exception, path: Path) -> Exception:
+    """Return the error of the storage for one of sqlite3 or sqlcipher3, or the same error if it is a bug."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    if code is None:
+        # sqlite3 failed to decode text, of a row or of an error message, as UTF-8.
+        unreadable = isinstance(error, UnicodeDecodeError) or type(error).__name__ == "OperationalError"
+        return DatabaseDamagedError(path, str(error)) if unreadable else error
+    if code & _PRIMARY_CODE == sqlite3.SQLITE_FULL:
+        return DiskFullError(errno.ENOSPC, "no space on the disk for the database", str(path))
+    message = f"{error} [SQLite error {code}]"
+    if code & _PRIMARY_CODE in _DAMAGE or code == sqlite3.SQLITE_IOERR_SHORT_READ or str(error) in _DAMAGE_SENTENCES:
+        return DatabaseDamagedError(path, message, is_certain=False)
+    if code & _PRIMARY_CODE in _REFUSED:
+        return disk_error(
+            path,
+            message,
+            is_content_unsure=code in _UNSURE,
+            is_space_short=code == sqlite3.SQLITE_IOERR_SHMSIZE,
+        )
+    return error
 
 
 class Closable(Protocol):

@@ -13,7 +13,6 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from tallystick._private_files import make_private
 from tallystick._system import sync_file
 from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.errors import DatabaseDamagedError, DataFolderInUseError, DiskFullError
@@ -50,12 +49,13 @@ def _write_copy(path: Path, copy: Path, should_stop: Callable[[], bool]) -> None
     forget_cached(path)
     with closing(SqliteConnection(path, busy_timeout_s=0)) as sql, sql.interruptible(should_stop):
         sql.rows("PRAGMA wal_checkpoint(TRUNCATE)")
-        pages, free, size = (sql.rows(f"PRAGMA {name}")[0][0] for name in ("page_count", "freelist_count", "page_size"))
+        pages, free, size = (
+            int(sql.rows(f"PRAGMA {name}")[0][0]) for name in ("page_count", "freelist_count", "page_size")
+        )
         needed_bytes = (pages - free) * size
         if RealFiles().free_bytes(copy.parent) < needed_bytes:
             raise DiskFullError(errno.ENOSPC, f"the disk has no space for a copy of {needed_bytes:,} bytes", str(path))
-        make_private(copy)
-        sql.execute("VACUUM INTO ?", (copy.absolute().as_uri(),))
+        sql.vacuum_into(copy)
 
 
 def _check_copy(path: Path, copy: Path, should_stop: Callable[[], bool]) -> None:
