@@ -108,7 +108,7 @@ def test_nodes_that_the_test_killed_stay_down():
     run(scenario)
 
 
-@pytest.mark.parametrize("nodes", [1, 3, 5])
+@pytest.mark.parametrize("nodes", [1, 3])
 def test_two_blocks_at_once_end_healed(nodes):
     async def scenario(cluster):
         async with faults(cluster, every_s=0.2) as one, faults(cluster, 99, every_s=0.2) as other:

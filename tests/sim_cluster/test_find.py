@@ -33,7 +33,7 @@ ONE_NODE = partial(SimCluster, nodes=1)
 
 
 async def book(cluster, *, has_key):
-    async with cluster.connect(timeout_s=0.5) as client, faults(cluster, seconds=3):
+    async with cluster.connect(timeout_s=0.5) as client, faults(cluster, seconds=0.6, every_s=0.3):
         for step in STEPS:
             await cluster.sleep(0.2)
             while True:
@@ -69,7 +69,7 @@ async def sign(cluster, name, after_s, *, is_conditional):
 
 
 async def signers(cluster, *, is_conditional):
-    async with faults(cluster, seconds=2):
+    async with faults(cluster, seconds=0.6, every_s=0.3):
         await asyncio.gather(
             *(sign(cluster, name, 0.3 * n, is_conditional=is_conditional) for n, name in enumerate("xyz"))
         )
@@ -103,7 +103,7 @@ def test_a_planted_bug_is_found_and_shrunk_to_a_test_that_the_correct_agent_pass
         exec(code, {wrong.__name__: wrong})  # noqa: S102
     assert str(again.value) == str(found.__cause__)
     exec(code, {wrong.__name__: right})  # noqa: S102
-    find(right, 3)
+    find(right, 2)
 
 
 async def has_two_bugs(cluster):

@@ -197,20 +197,20 @@ def _fewest(plan: Sequence[Fault], fails: Callable[[Sequence[Fault]], bool], max
     """Remove faults. Early ones may only delay the agent until a later one hits it, so try that one in their place."""
     runs_left = max_runs
 
-    def fails_in_time(fewer: Sequence[Fault]) -> bool:
+    def counted(fewer: Sequence[Fault]) -> bool:
         nonlocal runs_left
         runs_left -= 1
-        return runs_left >= 0 and fails(fewer)
+        return fails(fewer)
 
     while True:
-        plan = shrink(plan, fails_in_time, max_runs=runs_left)
+        plan = shrink(plan, counted, max_runs=runs_left)
         moved = (
             in_order(plan[first:], earlier_s=plan[first].at_s - fault.at_s)
             for first in range(len(plan) - 1, 0, -1)
             for fault in plan[:first]
             if runs_left > 0 and fault.at_s < plan[first].at_s
         )
-        shorter = next(filter(fails_in_time, moved), None)
+        shorter = next(filter(counted, moved), None)
         if shorter is None:
             return plan
         plan = shorter
