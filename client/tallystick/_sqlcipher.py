@@ -130,6 +130,7 @@ def convert(
         with closing(connect(copy, target, isolation_level=None)) as connection:
             _check_content(connection)
         after_step("verified")
+        _check_no_wal(path)
         replace(path, copy, after_step)
     finally:
         remove(copy)
@@ -153,12 +154,14 @@ def _check_content(connection: sqlite3.Connection) -> None:
         raise error
 
 
-def replace(path: Path, copy: Path, after_step: Callable[[str], None] = lambda _: None) -> None:
-    """Sync a copy, and give it the name, owner and mode of a database that is not open.
+def _check_no_wal(path: Path) -> None:
+    """Raise OSError with EBUSY if a database has a WAL, which the last connection removes. It would damage another."""
+    if Path(f"{path}-wal").exists():
+        raise OSError(errno.EBUSY, "another program has the database open", str(path))
 
-    Raises:
-        OSError: EBUSY if another program has the database open, or another.
-    """
+
+def replace(path: Path, copy: Path, after_step: Callable[[str], None] = lambda _: None) -> None:
+    """Sync a copy, and give it the name, owner and mode of a file that is not open."""
     old = path.stat()
     if not IS_WINDOWS and os.geteuid() == 0:  # the database may belong to another user
         os.chown(copy, old.st_uid, old.st_gid)
@@ -166,10 +169,7 @@ def replace(path: Path, copy: Path, after_step: Callable[[str], None] = lambda _
     with copy.open("rb+") as file:
         sync_file(file.fileno())
     after_step("synced")
-    # The last connection removes the WAL. One of the old file would damage the new one, also after a power cut.
-    if Path(f"{path}-wal").exists():
-        raise OSError(errno.EBUSY, "another program has the database open", str(path))
-    sync_folder(path.parent)
+    sync_folder(path.parent)  # a removed WAL must not come back after a power cut
     copy.replace(path)
     after_step("renamed")
     sync_folder(path.parent)

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
 from tallystick._rpc.channels import open_channel
 from tallystick_node.consensus.sync_thread import SyncThread
+from tallystick_node.contexts.documents.sql_schema import FILE_NAME
 from tallystick_node.contexts.worker.supervisor import Supervisor
+from tallystick_node.contexts.worker.worker_process import WorkerSubprocess
 from tallystick_node.host import Options
 from tallystick_node.storage import limits
+from tallystick_node.storage.encryption.database_keys import keys_for
+from tallystick_node.storage.encryption.master_keys import split_setting
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import open_identity
 from tallystick_node.storage.state.database import Database
@@ -26,11 +31,24 @@ if TYPE_CHECKING:
     from tallystick_node.storage.files import FileSystem
     from tallystick_node.storage.identity import Identity
 
+_SECRET_VARIABLES: Final = frozenset(
+    {"TALLYSTICK_STORE_KEY", "VAULT_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
+)
+"""They lead to a master key. The worker parses what clients send, and needs none of them."""
+
 
 class RealHost:
-    """Clocks, randomness, disk and network of the machine. The methods are documented in `Host`."""
+    """Clocks, randomness, disk and network of the machine. The methods are documented in `Host`.
 
-    def __init__(self) -> None:
+    Databases and documents get the keys with which their folder is open (`encrypted_databases`).
+
+    Args:
+        key_settings: the node's master keys, such as `env:NAME`. The document worker doesn't get their variables.
+    """
+
+    def __init__(self, key_settings: Iterable[str | None] = ()) -> None:
+        places = (split_setting(setting) for setting in key_settings if setting)
+        self._hidden_variables = _SECRET_VARIABLES | {location for scheme, location in places if scheme == "env"}
         self.files: FileSystem = RealFiles()
 
     def clock(self) -> float:
@@ -55,7 +73,14 @@ class RealHost:
         return Database.open(path, waiting_commands=limits.WAITING_COMMANDS)
 
     def open_documents(self, folder: Path, *, has_peers: bool) -> Documents:
-        return Supervisor(folder, has_peers=has_peers, clock=self.clock, unix_ms=self.unix_ms)
+        return Supervisor(
+            folder,
+            has_peers=has_peers,
+            clock=self.clock,
+            unix_ms=self.unix_ms,
+            make_child=partial(WorkerSubprocess, hidden_variables=self._hidden_variables),
+            data_keys=keys_for(folder / FILE_NAME),
+        )
 
     def make_server(
         self,

@@ -27,7 +27,11 @@ from tallystick.errors import Reason
 from tallystick.v1.state_pb2 import Error
 from tallystick.worker.v1.worker_pb2 import Done, Request, Response
 from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode
+from tallystick_node.contexts.worker.keys import read_keys
 from tallystick_node.contexts.worker.limits import BATCH_BYTES, BATCH_REQUESTS, STACK_BYTES
+from tallystick_node.storage.encryption.data_keys import DataKeys
+from tallystick_node.storage.encryption.database_keys import encrypted_databases
+from tallystick_node.storage.encryption.errors import KeysError
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, UnknownFormatError
 from tallystick_node.system import ParentExitedError, exit_with_parent, harden_process, raise_oom_score
 
@@ -49,14 +53,16 @@ class NodeConnection:
         Raises:
             FrameTooLarge: the other process does not follow the protocol.
         """
-        while not self._frames.has_next:
-            data = self._receive(wait=True)
-            if not data:
-                return []
-            self._frames.feed(data)
+        if not self._wait_for_frame():
+            return []
         while self._frames.buffered_bytes < BATCH_BYTES and (data := self._receive(wait=False)):
             self._frames.feed(data)
         return self._take()
+
+    def read_keys(self) -> DataKeys | None:
+        """Return the keys in the next frame, or None if the node has closed the connection."""
+        frame = self._frames.take() if self._wait_for_frame() else None
+        return None if frame is None else read_keys(frame)
 
     def write(self, responses: Iterable[Response]) -> None:
         """Send responses, in order.
@@ -72,6 +78,14 @@ class NodeConnection:
                 waiting.clear()
         if waiting:
             self._connection.sendall(waiting)
+
+    def _wait_for_frame(self) -> bool:
+        while not self._frames.has_next:
+            data = self._receive(wait=True)
+            if not data:
+                return False
+            self._frames.feed(data)
+        return True
 
     def _receive(self, *, wait: bool) -> bytes:
         """Return received bytes; empty if there are none, or if the connection is closed."""
@@ -144,15 +158,14 @@ def main(open_handler: OpenHandler, rename_damaged: RenameDamaged) -> int:
     if options.harden:  # last, since it closes the files in /proc
         harden_process()
     with socket.socket(fileno=os.dup(0)) as connection:
+        pipe = NodeConnection(connection)
+        data_keys = pipe.read_keys() if options.encrypted else None
+        if options.encrypted and data_keys is None:
+            return 0
+        rename = rename_damaged if options.has_peers else None
         try:
-            _on_deep_stack(
-                lambda: _serve(
-                    options.folder,
-                    NodeConnection(connection),
-                    open_handler,
-                    rename_damaged if options.has_peers else None,
-                )
-            )
+            with encrypted_databases(options.folder, data_keys):
+                _on_deep_stack(lambda: _serve(options.folder, pipe, open_handler, rename))
         except (DiskFailedError, OSError) as error:
             sys.stderr.write(f"{error}\n")
             return DISK_FAILED
@@ -169,6 +182,7 @@ def _options() -> argparse.Namespace:
         "--has-peers", action="store_true", help="replace damaged data with an empty database: other nodes have it"
     )
     parser.add_argument("--harden", action="store_true", help="as the setting harden_process")
+    parser.add_argument("--encrypted", action="store_true", help="the first frame has the data keys")
     return parser.parse_args()
 
 
@@ -236,6 +250,8 @@ def open_up(
     except (DatabaseDamagedError, UnknownFormatError) as error:
         reason = Reason.CORRUPT if isinstance(error, DatabaseDamagedError) else Reason.INVALID_REQUEST
         return None, Response(id=READY_ID, error=Error(reason=reason, message=str(error)))
+    except KeysError as error:
+        return None, Response(id=READY_ID, error=Error(reason=Reason.UNAUTHENTICATED, message=str(error)))
 
 
 def _open(folder: Path, ready: Response, open_handler: OpenHandler, rename_damaged: RenameDamaged | None) -> Handler:

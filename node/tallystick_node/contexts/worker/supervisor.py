@@ -25,11 +25,14 @@ from tallystick.errors import Reason, Unavailable, error_for
 from tallystick.worker.v1.worker_pb2 import Request, Response
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus
 from tallystick_node.contexts.worker.crash_tracker import CrashCause, CrashTracker, Kind
+from tallystick_node.contexts.worker.keys import keys_message
 from tallystick_node.contexts.worker.limits import BACKOFF_S, SILENT_S, STABLE_S, START_S, STOP_S
 from tallystick_node.contexts.worker.main import DISK_FAILED, READY_ID
 from tallystick_node.contexts.worker.request_queue import RequestQueue
 from tallystick_node.contexts.worker.update_quarantine import UpdateQuarantine
 from tallystick_node.contexts.worker.worker_process import MakeRunning, WorkerProcess, WorkerSubprocess
+from tallystick_node.storage.encryption.data_keys import DataKeys
+from tallystick_node.storage.encryption.errors import KeyringMissingError
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 from tallystick_node.system import is_hardened
 
@@ -55,6 +58,7 @@ class Supervisor:
         command: command to run, without its options.
         silent_s: time without a response while requests wait, after which the worker is killed.
         make_child: creates the process object for each start.
+        data_keys: with which the files are encrypted; None if they are plain.
     """
 
     def __init__(
@@ -67,15 +71,18 @@ class Supervisor:
         command: Sequence[str] = COMMAND,
         silent_s: float = SILENT_S,
         make_child: MakeRunning = WorkerSubprocess,
+        data_keys: DataKeys | None = None,
     ) -> None:
         peers = ("--has-peers",) if has_peers else ()
         harden = ("--harden",) if is_hardened() else ()
+        encrypted = ("--encrypted",) if data_keys is not None else ()
+        self._data_keys = data_keys
         self._folder = folder
-        self._command = (*command, f"--folder={folder}", f"--parent={os.getpid()}", *peers, *harden)
+        self._command = (*command, f"--folder={folder}", f"--parent={os.getpid()}", *peers, *harden, *encrypted)
         self._clock = clock
         self._unix_ms = unix_ms
         self._silent_s = silent_s
-        self._quarantine_files = UpdateQuarantine(folder)
+        self._quarantine_files = UpdateQuarantine(folder, data_keys)
         self._suspects = CrashTracker(clock, self._quarantine_files.sums())
         self._line = RequestQueue(self._suspects, self._send)
         self._make_child = make_child
@@ -120,6 +127,7 @@ class Supervisor:
         Raises:
             DatabaseDamagedError: the database is damaged, and no other node has the documents.
             UnknownFormatError: a newer version wrote the database.
+            KeyringMissingError: the database is encrypted with none of the data keys.
         """
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)  # a worker that starts late must not create it
         pause_s, longest_s = BACKOFF_S
@@ -143,6 +151,8 @@ class Supervisor:
         was_busy = False
         try:
             await child.start(self._command)
+            if self._data_keys is not None:
+                child.send(keys_message(self._data_keys))
             if await self._until_ready(child):
                 was_busy = await self._until_end(child)
         except OSError as error:
@@ -182,6 +192,8 @@ class Supervisor:
         if not response.HasField("done"):
             if response.error.reason == Reason.CORRUPT:
                 raise DatabaseDamagedError(self._folder, response.error.message)
+            if response.error.reason == Reason.UNAUTHENTICATED:
+                raise KeyringMissingError(response.error.message)
             raise UnknownFormatError(response.error.message)
         if response.HasField("error"):
             log.error(

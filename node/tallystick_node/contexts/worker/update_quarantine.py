@@ -2,6 +2,8 @@
 
 The folder is limited by `KEPT_FILES` and `KEPT_BYTES`: the oldest updates are deleted. After a restart, the node
 reads the hashes from it, and refuses these updates again. All methods block.
+
+With data keys, both are encrypted files, which `tallystick keys open` reads.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from typing import Final
 from tallystick._private_files import open_private
 from tallystick_node.contexts.worker.crash_tracker import CrashCause
 from tallystick_node.contexts.worker.limits import KEPT_BYTES, KEPT_FILES
+from tallystick_node.storage.encryption.data_keys import DataKeys
+from tallystick_node.storage.encryption.encrypted_file import encrypt
 
 FOLDER_NAME: Final = "aside"
 _NAME: Final = re.compile(r"[0-9]+-([0-9a-f]{64})\.json")
@@ -23,8 +27,9 @@ _NAME: Final = re.compile(r"[0-9]+-([0-9a-f]{64})\.json")
 class UpdateQuarantine:
     """The folder of quarantined updates."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, data_keys: DataKeys | None = None) -> None:
         self.folder = folder / FOLDER_NAME
+        self._data_keys = data_keys
 
     def sums(self) -> list[bytes]:
         """Return the hashes of the updates, oldest first."""
@@ -39,11 +44,10 @@ class UpdateQuarantine:
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         merge = cause.request.merge
         record = self.folder / f"{unix_ms:015d}-{cause.sum.hex()}.json"
-        with open_private(record.with_suffix(".bin"), "wb") as file:
-            file.write(merge.update)  # empty if the update was uploaded in chunks
+        self._write(record.with_suffix(".bin"), merge.update)  # empty if the update was uploaded in chunks
         edit = merge.edit
-        record.touch(0o600)
-        record.write_text(
+        self._write(
+            record,
             json.dumps(
                 {
                     "guid": cause.document.guid.hex(),
@@ -58,11 +62,14 @@ class UpdateQuarantine:
                     "time_unix_ms": unix_ms,
                     "how": how,
                 }
-            ),
-            encoding="utf-8",
+            ).encode(),
         )
         self._prune()
         return record
+
+    def _write(self, path: Path, content: bytes) -> None:
+        with open_private(path, "wb") as file:
+            file.write(content if self._data_keys is None else encrypt(content, self._data_keys.newest))
 
     def _records(self) -> list[Path]:
         return sorted(self.folder.glob("*.json")) if self.folder.is_dir() else []

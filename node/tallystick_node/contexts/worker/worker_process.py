@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, Protocol, cast
 
 from google.protobuf.message import DecodeError, Message
@@ -29,9 +30,11 @@ class WorkerSubprocess(asyncio.Protocol):
 
     Args:
         on_answer: called for each response, in order.
+        hidden_variables: names of environment variables that the worker doesn't get.
     """
 
-    def __init__(self, on_answer: Callable[[Response], None]) -> None:
+    def __init__(self, on_answer: Callable[[Response], None], hidden_variables: Collection[str] = ()) -> None:
+        self._hidden_variables = hidden_variables
         self._on_answer = on_answer
         self._loop = asyncio.get_running_loop()
         self._frames = Frames()
@@ -88,9 +91,14 @@ class WorkerSubprocess(asyncio.Protocol):
 
     async def _make(self, command: Sequence[str], wire: socket.socket) -> None:
         """Create the process. Cancellation waits until it exists, so that it can be killed."""
+        environment = {name: value for name, value in os.environ.items() if name not in self._hidden_variables}
         making = asyncio.create_task(
             asyncio.create_subprocess_exec(
-                *command, stdin=wire.fileno(), stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
+                *command,
+                stdin=wire.fileno(),
+                stdout=asyncio.subprocess.DEVNULL,
+                stderr=asyncio.subprocess.PIPE,
+                env=environment,
             )
         )
         try:

@@ -23,13 +23,20 @@ from tallystick_node.storage.encryption.database_keys import (
     raw_key,
 )
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
+from tallystick_node.storage.encryption.kept_files import convert_kept_file
 from tallystick_node.storage.errors import DatabaseDamagedError, DataFolderInUseError, DiskFullError
 from tallystick_node.storage.sqlite import sqlcipher_failures, translate
 
 __all__ = ["convert_database", "convert_databases", "database_key", "encrypted_databases", "is_encrypted_database"]
 
 _DATABASES: Final = ("state.db", "state.db.next", "contexts/contexts.db")
-_LEFT_BY_CRASH: Final = ("state.db.incoming-*", "state.db.export-*", "contexts.db.export-*")
+_KEPT: Final = ("state.db.damaged*", "contexts/contexts.db.damaged*", "contexts/aside/*")
+_LEFT_BY_CRASH: Final = (
+    "state.db.incoming-*",
+    "state.db.export-*",
+    "contexts.db.export-*",
+    *(pattern + _sqlcipher.CONVERTING_SUFFIX for pattern in _KEPT),
+)
 
 
 def is_encrypted_database(path: Path) -> bool:
@@ -126,6 +133,8 @@ def convert_databases(
 ) -> None:
     """Convert the databases of a locked data folder, of which none is open. Those that have `target` stay as they are.
 
+    Damaged databases and quarantined updates are converted too. Copies that a crash left are removed.
+
     Args:
         data_keys: the keys that the files may have now.
         target: None makes them plain.
@@ -147,6 +156,17 @@ def convert_databases(
             if on_damage is None:
                 raise
             on_damage(error)
+    for pattern in _KEPT:
+        for path in sorted(folder.glob(pattern)):
+            if not _has_encrypted_frames(path, target):
+                convert_kept_file(path, data_keys, target)
+
+
+def _has_encrypted_frames(path: Path, target: DataKey | None) -> bool:
+    """Return whether this is a file of SQLite beside a database that has the target key."""
+    if target is None or not path.name.endswith(("-wal", "-shm")):
+        return False
+    return _first_bytes(path.with_name(path.name.rpartition("-")[0])).startswith(target.stored.key_id)
 
 
 def _convert_to(path: Path, source: FileKey | None, target: DataKey | None) -> None:
