@@ -144,7 +144,7 @@ class NodeParts:
             journal,
             self._applier,
             tuning=tuning,
-            clock=host.clock,
+            clock=host.consensus_clock,
             rng=random.Random(seed),
             peer_versions=lambda: self.peers.versions,  # built later, since it needs the runner
             time=self.time,
@@ -153,7 +153,7 @@ class NodeParts:
         self._syncs = TimedSyncs(host.open_syncer, host.clock)
         open_syncer = host.open_syncer if config.http_address is None else lambda: self._syncs
         self.runner: Runner[Outcomes] = Runner(
-            self.replica, journal, host.clock, id_prefix=host.random_bytes(8), open_syncer=open_syncer
+            self.replica, journal, host.consensus_clock, id_prefix=host.random_bytes(8), open_syncer=open_syncer
         )
         log_class, self._interceptors = _tracing(config)
         self._log = log_class(self.runner, self._applier, self._fail)

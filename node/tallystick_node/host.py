@@ -38,6 +38,10 @@ class Host(Protocol):
         """Return monotonic seconds with an arbitrary start."""
         ...
 
+    def consensus_clock(self) -> float:
+        """Return monotonic seconds for heartbeats and elections: those of `clock`, less any that a simulation skips."""
+        ...
+
     def unix_ms(self) -> int:
         """Return the wall clock, which may jump."""
         ...

@@ -54,6 +54,9 @@ class RealHost:
     def clock(self) -> float:
         return time.monotonic()
 
+    def consensus_clock(self) -> float:
+        return time.monotonic()
+
     def unix_ms(self) -> int:
         return time.time_ns() // 1_000_000
 

@@ -87,7 +87,7 @@ class NodeStatus:
     def node_position(self) -> NodePosition:
         """Return the node's position, the leader's endpoint and the time since the last contact with a leader."""
         kernel = self._replica.kernel
-        age_ms = int((self._host.clock() - kernel.last_leader_contact_s) * 1000)
+        age_ms = int((self._host.consensus_clock() - kernel.last_leader_contact_s) * 1000)
         leader = kernel.members.get(kernel.leader_id or "")
         leader_endpoint = leader.client_endpoint if leader is not None else ""
         return NodePosition(self._database.position, leader_endpoint, min(max(age_ms, 0), _MAX_AGE_MS))

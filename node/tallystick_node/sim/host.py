@@ -165,12 +165,17 @@ class SimHost:
         self._databases: list[SimDatabase] = []
         self._identities: list[Identity] = []
         self._drawn = itertools.count()
+        self.skipped_s = 0.0
+        """Time that was skipped together with its heartbeats."""
         self.worker: SimWorker | None = None
         self.files: FileSystem = SimDisk(machine.files)
 
     def clock(self) -> float:
         machine = self._machine
         return machine.loop.time() - machine.lag_s
+
+    def consensus_clock(self) -> float:
+        return self.clock() - self.skipped_s
 
     def unix_ms(self) -> int:
         seconds = self._machine.loop.time() + self._machine.wall_offset_s
