@@ -125,6 +125,7 @@ def run_seed(plan: Plan, script: Sequence[Step] | None = None) -> SeedPassed | S
         payload_grace_s=GRACE_S,
         retention_every_s=EVERY_S,
         identity=ADMIN if plan.has_access else "",
+        skip_idle=False,  # these runs test the nodes, also between faults
     ) as cluster:
         try:
             life = cluster.run(lambda cluster: _life(cluster, plan, steps))

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from tallystick.testing.node_process import LocalClusterError
     from tallystick.testing.repeatable import NotRepeatable, check_repeatable
     from tallystick.testing.runs import run
-    from tallystick.testing.sim_cluster import Deadlock, SimCluster, SimulationFailed
+    from tallystick.testing.sim_cluster import Deadlock, RealIOError, SimCluster, SimulationFailed
     from tallystick.testing.sync_cluster import SyncLocalCluster
     from tallystick.testing.wait import eventually
 
@@ -67,6 +67,7 @@ _ON_DEMAND: Final = {
     "LocalCluster": "local_cluster",
     "LocalClusterError": "node_process",
     "NotRepeatable": "repeatable",
+    "RealIOError": "sim_cluster",
     "SimCluster": "sim_cluster",
     "SimulationFailed": "sim_cluster",
     "SyncFlakyClient": "flaky_client",
@@ -102,6 +103,7 @@ __all__ = [
     "Observation",
     "Operation",
     "Outcome",
+    "RealIOError",
     "Report",
     "SimCluster",
     "SimulationFailed",

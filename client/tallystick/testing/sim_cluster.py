@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 try:
-    from tallystick_node.sim import Deadlock, SimCluster, SimulationFailed
+    from tallystick_node.sim import Deadlock, RealIOError, SimCluster, SimulationFailed
 except ModuleNotFoundError as error:
     raise ImportError(f"SimCluster runs nodes: install 'tallystick[node]' ({error.name} is missing)") from error
 
-__all__ = ["Deadlock", "SimCluster", "SimulationFailed"]
+__all__ = ["Deadlock", "RealIOError", "SimCluster", "SimulationFailed"]

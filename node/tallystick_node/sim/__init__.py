@@ -2,5 +2,6 @@
 
 from tallystick_node.sim.cluster import SimCluster, SimulationFailed
 from tallystick_node.sim.loop import Deadlock
+from tallystick_node.sim.real_io import RealIOError
 
-__all__ = ["Deadlock", "SimCluster", "SimulationFailed"]
+__all__ = ["Deadlock", "RealIOError", "SimCluster", "SimulationFailed"]

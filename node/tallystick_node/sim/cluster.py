@@ -38,18 +38,20 @@ from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
 from tallystick_node.node import tuning_of
 from tallystick_node.sim.clients import START_S, Clients
 from tallystick_node.sim.host import UNIX_START_MS
+from tallystick_node.sim.idle_skip import IdleSkipper
 from tallystick_node.sim.link_faults import OBSERVER
 from tallystick_node.sim.loop import SimLoop, current_process
 from tallystick_node.sim.network import CLIENTS, Network
 from tallystick_node.sim.node import SimNode, make_config
 from tallystick_node.sim.node_logs import NodeLogs
 from tallystick_node.sim.tcp import SimTCP
+from tallystick_node.sim.time_limit import DefaultSeconds, TimeLimit
 from tallystick_node.sim.trace import Trace
 
 T = TypeVar("T")
 
 NODES_MAX: Final = 9
-WITHIN_S: Final = 3600.0
+WITHIN_S: Final[float] = DefaultSeconds(3600.0)
 """Default time limit of a scenario."""
 
 _SMALL_SETTINGS: Final = {"journal_segment_bytes": 2048}
@@ -75,6 +77,7 @@ class SimCluster(Clients):
         contexts: whether the nodes store shared documents.
         clock_jump_wait_s: how long removal by age waits after the clocks of a majority jumped.
         identity: of its clients, as if their certificates had this name; empty: none. Access rules need one.
+        skip_idle: skip long stretches of time in which the nodes only exchange heartbeats.
         settings: settings of all nodes by name, for example `heartbeat_s=0.05`.
 
     Attributes:
@@ -92,6 +95,7 @@ class SimCluster(Clients):
         contexts: bool = False,
         clock_jump_wait_s: float = JUMP_WAIT_S,
         identity: str = "",
+        skip_idle: bool = True,
         **settings: object,
     ) -> None:
         names = list(_NAMES[:nodes] if isinstance(nodes, int) else nodes)
@@ -117,6 +121,9 @@ class SimCluster(Clients):
         self.folder: Path | None = None
         self._collected_garbage = False
         self.loop.thread_s = self._thread_s
+        self._limit = TimeLimit(self.loop)
+        if skip_idle:
+            self.loop.on_idle = IdleSkipper(self.network, self.nodes, self._limit)
 
     # Life cycle.
 
@@ -164,20 +171,23 @@ class SimCluster(Clients):
 
         An error has the timeline's report as a note: the seed, the faults, the clients' calls and the nodes' logs.
 
+        Args:
+            within_s: limit of its virtual time. By default it is an hour, not counting time that is skipped while the
+                end of a lease, or a timer more than a minute away, is still to come.
+
         Raises:
-            TimeoutError: the scenario exceeded this virtual time.
+            TimeoutError: the scenario exceeded the limit. The message shows where each of its tasks waits.
             SimulationFailed: a node ended with an error that no injected fault explains.
             Deadlock: everything waits, and no event is left.
         """
 
-        async def within() -> T:
-            async with asyncio.timeout(within_s):
-                if self._observer is None:
-                    await self._begin()
-                return await scenario(self)
+        async def begin_and_run() -> T:
+            if self._observer is None:
+                await self._begin()
+            return await scenario(self)
 
         try:
-            result = self.loop.run_until_complete(within())
+            result = self._limit.run(begin_and_run, within_s)
             self.check()
         except BaseException as error:
             self.timeline.add_note(error)

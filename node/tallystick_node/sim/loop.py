@@ -15,10 +15,13 @@ import contextvars
 import enum
 import heapq
 import itertools
+import math
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Generator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Generator, Mapping, Sequence
 from concurrent.futures import Executor
 from typing import Any, Final, Never, Protocol, TypeVar, TypeVarTuple, Unpack, cast
+
+from tallystick_node.sim.real_io import LoopWithoutIO, RealIOError
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -77,7 +80,7 @@ class Process:
     def __init__(self, name: str) -> None:
         self.name = name
         self.state = State.RUNS
-        self.held: list[_Due] = []  # kept after the process has ended: dropping them would run its `finally` blocks
+        self.held: list[Due] = []  # kept after the process has ended: dropping them would run its `finally` blocks
 
     def context(self) -> contextvars.Context:
         """Return a context whose callbacks belong to this process."""
@@ -95,7 +98,7 @@ def current_process() -> Process | None:
     return _PROCESS.get()
 
 
-class _Due:
+class Due:
     """Scheduled callback: a minimal replacement for asyncio's `Handle` and `TimerHandle`, because there are many.
 
     Attributes:
@@ -118,6 +121,11 @@ class _Due:
         self.context = context
         self.when_s = when_s
         self.is_cancelled = False
+
+    @property
+    def process(self) -> Process | None:
+        """Process to which it belongs, or None outside of all nodes."""
+        return self.context.get(_PROCESS)
 
     def cancel(self) -> None:
         if not self.is_cancelled:
@@ -156,19 +164,21 @@ class _Task(asyncio.Task[T]):
         context: contextvars.Context | None,
     ) -> None:
         self._number = number
+        self.process = _PROCESS.get() if context is None else context.get(_PROCESS)
         super().__init__(coroutine, loop=loop, name=name or f"task-{number}", context=context)
 
     def __hash__(self) -> int:
         return self._number
 
 
-class SimLoop(asyncio.BaseEventLoop):
+class SimLoop(LoopWithoutIO):
     """Event loop with virtual time and simulated processes.
 
     Attributes:
         thread_s: called for each job in a thread; returns its duration in seconds.
         failures: unhandled exceptions of callbacks.
         tcp: network for `create_connection` and `create_server`.
+        on_idle: called when nothing is ready, and may call `skip`; returns the time until its next call in seconds.
     """
 
     _stopping: bool
@@ -178,13 +188,15 @@ class SimLoop(asyncio.BaseEventLoop):
         self._now_s = START_S
         self._numbers = itertools.count(1)
         self._timer_numbers = itertools.count()
-        self._due: deque[_Due] = deque()
-        self._timers: list[tuple[float, int, _Due]] = []
+        self._due: deque[Due] = deque()
+        self._timers: list[tuple[float, int, Due]] = []
         """Heap ordered by time, then by creation."""
         self._cancelled_timers = 0
         self.thread_s: Callable[[], float] = lambda: 0.001
         self.failures: list[str] = []
         self.tcp: TCP | None = None
+        self.on_idle: Callable[[], float] = lambda: math.inf
+        self._idle_call_s = START_S
         self._is_ending = False
         self._processes: list[Process] = []
         self.set_exception_handler(_keep_failure)
@@ -217,7 +229,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon(
         self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
-        due = _Due(self, callback, args, contextvars.copy_context() if context is None else context)
+        due = Due(self, callback, args, contextvars.copy_context() if context is None else context)
         self._due.append(due)
         return cast("asyncio.Handle", due)
 
@@ -243,7 +255,7 @@ class SimLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        due = _Due(self, callback, args, contextvars.copy_context() if context is None else context, when)
+        due = Due(self, callback, args, contextvars.copy_context() if context is None else context, when)
         heapq.heappush(self._timers, (when, next(self._timer_numbers), due))
         return cast("asyncio.TimerHandle", due)
 
@@ -265,19 +277,46 @@ class SimLoop(asyncio.BaseEventLoop):
         return future
 
     async def create_connection(  # type: ignore[override]  # no more than frames need
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_options: object
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str = "", port: int = 0, **_options: object
     ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:
-        return await self._network().connect(protocol_factory, host, port)
+        return await self._network("connect to", host, port).connect(protocol_factory, host, port)
 
     async def create_server(  # type: ignore[override]
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_options: object
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str = "", port: int = 0, **_options: object
     ) -> TCPServer:
-        return self._network().listen(protocol_factory, host, port)
+        return self._network("listen at", host, port).listen(protocol_factory, host, port)
 
-    def _network(self) -> TCP:
-        if self.tcp is None:
-            raise NotImplementedError("this simulation has no TCP")
+    def _network(self, action: str, host: str, port: int) -> TCP:
+        """Return the simulated network, which has only the addresses of nodes."""
+        is_simulated = current_process() is not None or any(process.name == host for process in self._processes)
+        if self.tcp is None or not host or not is_simulated:
+            raise RealIOError.of(f"{action} {host}:{port}" if host else f"{action} a socket")
         return self.tcp
+
+    def timers(self) -> list[Due]:
+        """Return the timers that are not cancelled, in no particular order."""
+        return [due for _, _, due in self._timers if not due.is_cancelled]
+
+    def tasks_outside_nodes(self) -> list[asyncio.Task[Any]]:
+        """Return the unfinished tasks of the scenario and its clients, oldest first."""
+        tasks = (task for task in asyncio.all_tasks(self) if not isinstance(task, _Task) or task.process is None)
+        return sorted(tasks, key=hash)
+
+    def skip(self, seconds: float, moved: Mapping[Due, float]) -> None:
+        """Advance the time without running anything, and give some timers new times."""
+        self._now_s += seconds
+        for due, when_s in moved.items():
+            due.when_s = when_s
+        self._timers[:] = [(due.when_s, number, due) for _, number, due in self._timers]
+        heapq.heapify(self._timers)
+
+    def look(self, question: Callable[[], T]) -> T:
+        """Call a function that may read clocks, without the time that each reading takes."""
+        now_s = self._now_s
+        try:
+            return question()
+        finally:
+            self._now_s = now_s
 
     def release(self, process: Process) -> None:
         """Resume a paused process with all callbacks that arrived meanwhile."""
@@ -334,6 +373,9 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def _advance(self) -> None:
         """Advance the time to the next timer, and schedule all timers that are due."""
+        if self._now_s >= self._idle_call_s and not self._is_ending:
+            pause_s = self.on_idle()
+            self._idle_call_s = self._now_s + pause_s
         timers = self._timers
         if self._cancelled_timers > _PRUNE_FROM and self._cancelled_timers * 2 > len(timers):
             timers[:] = [timer for timer in timers if not timer[2].is_cancelled]

@@ -89,6 +89,11 @@ class SimNode:
         return self._node is not None and self._node.has_lost_writes
 
     @property
+    def running(self) -> tuple[Node, SimHost] | None:
+        """The node and its host, or None while it is down, paused or opening its data."""
+        return None if self._node is None or self._host is None or self.is_paused else (self._node, self._host)
+
+    @property
     def worker(self) -> SimWorker | None:
         """Document worker of its process, or None."""
         return self._host.worker if self._host is not None else None

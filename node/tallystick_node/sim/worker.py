@@ -27,6 +27,7 @@ SILENT_S: Final = 6.0
 """Maximum time without an answer; shorter than the real limit, which exceeds the time of a simulation."""
 _LOOK_S: Final = 0.05
 _PID: Final = 1
+_IDLE_REQUESTS: Final = ("list_documents", "ranges")
 
 
 class SimWorker:
@@ -63,6 +64,8 @@ class SimWorker:
         self.protocol_error = ""
         self.stands = False
         """Whether it is blocked, as by a signal."""
+        self.work_count = 0
+        """Number of requests so far, without those that an idle node repeats."""
 
     @property
     def pid(self) -> int:
@@ -99,6 +102,7 @@ class SimWorker:
             request = Request()
             request.CopyFrom(cast("Request", message))  # as over a pipe: the sender may change its message later
             self._sent.append(request)
+            self.work_count += request.WhichOneof("body") not in _IDLE_REQUESTS
             self._has_come.set()
 
     async def end(self) -> int:
