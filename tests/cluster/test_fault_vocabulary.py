@@ -12,9 +12,8 @@ from itertools import permutations, product
 import pytest
 
 from tallystick import Consistency, NotFound, Reason, Unavailable, Undecided, ops
+from tallystick._rpc.call_limits import FRAMES_FROM_CALL
 from tallystick.testing import LocalCluster, SimCluster, SyncLocalCluster, eventually
-
-pytestmark = pytest.mark.xdist_group("fault_vocabulary")
 
 WAIT_S = 60.0
 BRIEF_S = 0.3
@@ -44,7 +43,8 @@ class Stage:
         client = await self._stack.enter_async_context(
             self.cluster.connect(self.namespace, timeout_s=WAIT_S, **options)
         )
-        await client.agent("warm-up").append(ops.increment("/n"))
+        for _ in range(FRAMES_FROM_CALL + 1):  # so that it has its TCP connection too
+            await client.agent("warm-up").append(ops.increment("/n"))
         return client
 
     async def via(self, node_id):
@@ -265,17 +265,29 @@ async def kill_power_cut_and_start(cluster, stage):
 
 @scenario
 async def rolling_restart(cluster, stage):
-    client, written = await stage.client(), 0
+    def steps():
+        return re.findall(r" s +(stop|start) ([abc])$", cluster.timeline.report(), re.MULTILINE)
+
+    async def has_started_one():
+        return len(steps()) >= before + 2
+
+    client, written, before = await stage.client(), 0, len(steps())
     leader = await cluster.wait_for_leader()
-    restarting = asyncio.create_task(cluster.rolling_restart())
+    with cluster.partitioned([cluster.others(leader)[0]]):
+        restarting = asyncio.create_task(cluster.rolling_restart())
+        await eventually(has_started_one, within_s=WAIT_S, what="the first restart")
+        await stage.until(cluster.others(leader)[0], lambda _: True)
+        await cluster.sleep(BRIEF_S)
+        assert len(steps()) == before + 2, "the next node waits until the first has caught up"
     while not restarting.done():
         await write(client)
         written += 1
         await cluster.sleep(0.05)
     await restarting
     assert await count(client) == written
-    steps = re.findall(r" s +(stop|start) ([abc])$", cluster.timeline.report(), re.MULTILINE)[-6:]
-    assert steps == [(step, name) for name in (*cluster.others(leader), leader) for step in ("stop", "start")]
+    assert steps()[before:] == [
+        (step, name) for name in (*cluster.others(leader), leader) for step in ("stop", "start")
+    ]
 
 
 @scenario

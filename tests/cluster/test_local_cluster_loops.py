@@ -10,7 +10,8 @@ import pytest
 
 import tallystick
 from tallystick import Unavailable, Undecided, ops
-from tallystick.testing import LocalCluster
+from tallystick.testing import LocalCluster, eventually
+from tallystick.testing.link_rules import End
 
 BRIEF_S = 0.3
 
@@ -31,7 +32,9 @@ async def test_the_loop_that_opened_the_cluster_may_stand_still():
     assert not [thread for thread in set(threading.enumerate()) - before if thread.name == "tallystick"]
 
 
-def test_faults_of_a_named_blocking_client_with_tls():
+def test_faults_of_a_named_blocking_client_with_tls(monkeypatch):
+    for name in ("TALLYSTICK_TRANSPORT", "TALLYSTICK_CLIENT_FRAMES_ADDRESS"):
+        monkeypatch.delenv(name, raising=False)
     cluster = LocalCluster(nodes=1, flags=["--no-contexts"], token_ports=True).sync()
     with cluster, cluster.connect(name="booker") as booker, cluster.connect_via("a") as beside:
 
@@ -42,7 +45,12 @@ def test_faults_of_a_named_blocking_client_with_tls():
             with pytest.raises((Unavailable, Undecided)):
                 booker.agent("lost").append(ops.increment("/n"), timeout_s=BRIEF_S)
 
+        async def has_both_connections():
+            booker.agent("x").read()  # a client opens its TCP connection after a few calls
+            return len(cluster._inner.links._links[End("clients", "booker"), End("a")]._connections) == 2
+
         write(booker)
+        asyncio.run(eventually(has_both_connections, within_s=20, what="gRPC and TCP on the client's own link"))
         with cluster.partitioned(["clients"], ["a"]):
             cannot_write()
             write(beside)

@@ -304,6 +304,20 @@ async def test_a_silent_link_passes_nothing_and_resets_its_connections_at_the_en
         assert echo.heard == b"1"
 
 
+async def test_a_silent_link_does_not_refuse_connections_to_a_node_that_is_gone() -> None:
+    ports = FreeAddresses()
+    proxy = Proxy(next(ports), next(ports))
+    await proxy.start()
+    proxy.silence()
+    reader, writer = await asyncio.open_connection(*proxy.listen.split(":"))
+    try:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.read(100), 0.1)
+    finally:
+        writer.close()
+        await proxy.stop()
+
+
 async def test_a_link_is_silent_until_both_its_nodes_have_power() -> None:
     links = _links()
     links.silence("a")
