@@ -109,7 +109,7 @@ class LocalNetwork:
                 for address in addresses:
                     links.pop(address, None)
             ways = [way for way in self._links if End(node_id) in way]
-            gone = [self._outgoing.pop(node_id), *(self._links.pop(way) for way in ways)]
+            gone: list[OutgoingProxy | Proxy] = [self._outgoing.pop(node_id), *map(self._links.pop, ways)]
         await self._thread.run(self._close(gone, ways))
 
     async def forget_clients(self) -> None:

@@ -82,21 +82,23 @@ class Direction:
 
     async def _read(self, reader: asyncio.StreamReader) -> bytes:
         """Return the next message; nothing if the connection has ended or the message is lost."""
-        while self.is_cut:
-            await self._change()
+        await self._until_open()
         data = await reader.read(_CHUNK_BYTES)
-        while data and self.is_cut:
-            await self._change()
+        if data:
+            await self._until_open()
         is_lost = self.lost_share and not self.is_silent and self._random.random() < self.lost_share
         return b"" if is_lost else data
 
     async def _write(self, data: bytes, writer: asyncio.StreamWriter) -> None:
-        while self.is_cut:
-            await self._change()
+        await self._until_open()
         if not self.is_silent:
             self._seen(data)
             writer.write(data)
             await writer.drain()
+
+    async def _until_open(self) -> None:
+        while self.is_cut:
+            await self._change()
 
     async def _change(self) -> None:
         self._changed.clear()
