@@ -127,19 +127,27 @@ def test_a_node_without_a_leader_knows_how_long_it_has_had_none():
     compare(scenario)
 
 
+async def note_next_event(cluster, client, times):
+    async with contextlib.aclosing(client.watch()) as events:
+        await anext(events)
+        times.append(cluster.now_s)
+
+
 async def removal_by_age(cluster, age_s):
-    """Return the times of retention's last run, and whether the data is there shortly before and after its age."""
+    """Return whether the data is there before and after its age, and the times of the removal and of the runs."""
     facts, times = [], []
     async with cluster.connect() as client:
         await client.retention.set(RetentionPolicy(max_age_s=age_s))
         payload = await client.payloads.put(b"unused")
         for number in range(3):
             await client.agent("x").append(ops.set("/n", number))
+        watching = asyncio.create_task(note_next_event(cluster, client, times))
         for share in (0.9, 0.5, 2):
             await cluster.sleep(share * age_s)
             facts.append((await beginning(client.agent("x")) is None, await is_there(client, payload)))
             retention = (await cluster.status(await cluster.wait_for_leader())).retention
             times.append(retention.run_unix_ms / 1000)
+        await watching
     return facts, times
 
 
