@@ -39,6 +39,7 @@ def failures(said):
 
 def test_each_cluster_of_a_failed_test_is_reported_once_also_with_xdist(tmp_path):
     tests = """
+        import signal
         from concurrent.futures import ThreadPoolExecutor
         import pytest
         from tallystick.testing import SimCluster
@@ -72,6 +73,15 @@ def test_each_cluster_of_a_failed_test_is_reported_once_also_with_xdist(tmp_path
                 leader = cluster.run(SimCluster.wait_for_leader)
             assert leader == "b"
 
+        async def alarm_in_a_callback(cluster):
+            cluster.loop.call_soon(signal.raise_signal, signal.SIGALRM)
+            await cluster.sleep(1)
+
+        @pytest.mark.timeout(100)
+        def test_timeout():
+            with SimCluster(nodes=1, seed=7) as cluster:
+                cluster.run(alarm_in_a_callback)
+
         @pytest.fixture(scope="module")
         def own():
             with SimCluster(nodes=1, seed=6) as cluster:
@@ -92,13 +102,14 @@ def test_each_cluster_of_a_failed_test_is_reported_once_also_with_xdist(tmp_path
         def test_text(tallystick_shared_cluster): ...
     """
     said = run_pytest(tmp_path, tests, "-p", "xdist.plugin", "-n1")
-    assert "5 failed, 2 passed, 2 errors" in said, said
+    assert "6 failed, 2 passed, 2 errors" in said, said
     told = failures(said)
     seeds = {name: re.findall(r"SimCluster\(nodes=1, seed=(\d)\)", text) for name, text in told.items()}
     assert seeds["test_block"] == ["1"] and seeds["test_threads"] == ["2", "3"] and seeds["test_second"] == ["6"]
     assert seeds["test_without_a_cluster"] == [] and seeds["test_after_the_block"] == ["5"]
     assert re.search(rf"{SECTION}.*pause a.*booker +rehydrate +trip +ok.*Logs:", told["test_block"], re.S)
     assert re.search(r"pause a  \(in effect when this test began\).*fill disk.*Calls: none", told["test_second"], re.S)
+    assert re.search(r"Timeout: Timeout .*seed=7.*1 task: alarm_in_a_callback", told["test_timeout"], re.S), said
     assert "has no argument 'nodse': write @pytest.mark.tallystick(nodes=3," in told["test_unknown"]
     assert "needs a list of texts as flags" in told["test_text"]
 
@@ -194,6 +205,26 @@ def test_a_timeout_that_ends_the_process_reports_first(tmp_path):
     """
     said = run_pytest(tmp_path, tests)
     assert re.search(r"test_waits is about to time out.*cut clients -> a.*1 thread: test_waits \(", said, re.S), said
+
+
+def test_ctrl_c_says_where_the_test_was(tmp_path):
+    tests = """
+        import asyncio, signal
+        from tallystick.testing import SimCluster
+
+        async def wait_for_ever():
+            asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGINT)
+            await asyncio.Event().wait()
+
+        def test_waits():
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            with SimCluster(nodes=1) as cluster:
+                cluster.cut("clients", "a")
+                cluster.run(lambda _: wait_for_ever())
+    """
+    said = run_pytest(tmp_path, tests)
+    assert re.search(r"Interrupted at test_waits \(.*cut clients -> a.*task: wait_for_ever \(", said, re.S), said
+    assert said.count("Faults:") == 1
 
 
 @pytest.mark.tallystick(nodes=1)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextvars
+import functools
 import os
+import signal
 import sys
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from types import FrameType
 from typing import Final, Protocol
 
 import pytest
@@ -18,6 +22,7 @@ _MODULE: Final = "tallystick.testing.timeline"
 """Every cluster imports it. Until then there is nothing to report."""
 _ERRORS_FOLLOWED: Final = 100
 _BEFORE_EXIT_S: Final = 0.5
+_SECOND_ALARM_S: Final = 2.0
 _STDERR: Final = pytest.StashKey[int]()
 _TIMER: Final = pytest.StashKey[threading.Timer]()
 
@@ -53,22 +58,58 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, py
     return report
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_keyboard_interrupt(excinfo: pytest.ExceptionInfo[BaseException]) -> None:
     """Say where a test waited when Ctrl-C ended it."""
-    if excinfo.type is KeyboardInterrupt:
-        sys.stderr.write(_text(_reports(_take_notes(excinfo.value))))
+    if excinfo.type is KeyboardInterrupt and (text := _text(_reports(_take_notes(excinfo.value)))):
+        from tallystick.testing.waiting_places import place_of
+
+        # asyncio cancels the test first, so the place is in the traceback of an earlier error.
+        place = next(filter(None, map(place_of, _with_causes(excinfo.value))), "no line of the test")
+        sys.stderr.write(f"\nInterrupted at {place}{text}")
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: _TimeoutSettings) -> Generator[None, object, object]:
-    """Print the reports just before pytest-timeout ends the process, as its method `thread` does."""
+    """Print the reports just before pytest-timeout ends the process, or let its signal end a simulation."""
     ends_process = settings.method == "thread" or threading.current_thread() is not threading.main_thread()
     if ends_process and _STDERR in item.config.stash:
         wait_s = max(settings.timeout - _BEFORE_EXIT_S, settings.timeout / 2)
         timer = item.stash[_TIMER] = threading.Timer(wait_s, _print_reports, (item,))
         timer.daemon = True
         timer.start()
-    return (yield)
+    result = yield
+    if not ends_process and callable(handler := signal.getsignal(signal.SIGALRM)):
+        signal.signal(signal.SIGALRM, functools.partial(_on_alarm, handler))
+    return result
+
+
+class Timeout(SystemExit):
+    """The failure of pytest-timeout in a simulation. Tasks and callbacks of nodes would swallow any other class."""
+
+
+def _on_alarm(handler: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
+    __tracebackhide__ = True
+    try:
+        handler(number, frame)
+    except pytest.fail.Exception as failure:
+        import asyncio  # a run of pytest may not need it
+
+        loop = asyncio._get_running_loop()  # noqa: SLF001 - None in place of an error
+        if loop is None or not type(loop).__module__.startswith("tallystick_node.sim"):
+            raise
+        end = functools.partial(_end_simulation, failure.msg)
+        # Between two callbacks no task is damaged. A scenario that never awaits gets a second signal.
+        loop.call_soon(end, context=contextvars.Context())
+        signal.signal(signal.SIGALRM, end)
+        signal.setitimer(signal.ITIMER_REAL, _SECOND_ALARM_S)
+
+
+def _end_simulation(message: str | None, *_: object) -> None:
+    __tracebackhide__ = True
+    if signal.getsignal(signal.SIGALRM) is not signal.SIG_IGN:
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        raise Timeout(message)
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)

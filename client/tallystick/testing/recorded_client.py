@@ -77,7 +77,7 @@ class Recorder:
 
     def attach(self, value: T) -> T:
         """Record the calls of a value from now on, if it is one of the client's objects. Return it."""
-        kind = type(value)
+        kind: type = type(value)
         if kind.__name__ not in _PREFIXES or not kind.__module__.startswith("tallystick.") or _ORIGIN in vars(value):
             return value
         subject, log = self.subject, self.log
@@ -101,7 +101,7 @@ class Recorder:
 
 
 @functools.cache
-def _recording_class(kind: type[Any]) -> type[Any]:
+def _recording_class(kind: type) -> type:
     members: dict[str, object] = {"__module__": kind.__module__, "__doc__": kind.__doc__, "__slots__": ()}
     for name, member in inspect.getmembers_static(kind):
         if (name.startswith("_") and name not in _BLOCKS) or (kind.__name__, name) in _NOT_RECORDED:
@@ -115,7 +115,7 @@ def _recording_class(kind: type[Any]) -> type[Any]:
             getter = member.fget if isinstance(member, property) else member.func
             if _returns(getter, *_PREFIXES):
                 members[name] = _recording_property(member)
-    return type(kind)(kind.__name__, (kind,), members)
+    return type(kind.__name__, (kind,), members)
 
 
 def _returns(function: object, *names: str) -> bool:
@@ -221,7 +221,7 @@ class _RecordedItems(AsyncGenerator[T, None]):
             self._recorder.calls.end(call, outcome)
         return item
 
-    async def athrow(self, *args: Any) -> T:  # type: ignore[override]
+    async def athrow(self, *args: Any) -> T:
         return await self._inner.athrow(*args)
 
     async def aclose(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import sysconfig
 import threading
@@ -18,7 +19,8 @@ FRAMES_SHOWN: Final = 5
 """A place has this many frames, the innermost."""
 
 _AWAITS_FOLLOWED: Final = 200
-_LIBRARIES: Final = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib", "scripts")))
+_LIBRARIES: Final = ("<", sysconfig.get_path("stdlib"), sysconfig.get_path("scripts"))
+_INSTALLED: Final = re.compile(r"[/\\](site|dist)-packages[/\\]|\.(pxi|pyx)$")
 _PACKAGES: Final = ("tallystick", "tallystick_node")
 
 
@@ -31,6 +33,12 @@ def waiting_places(loops: Iterable[asyncio.AbstractEventLoop]) -> list[str]:
             places["thread", _place(reversed([each for each, _ in traceback.walk_stack(frame)]))] += 1
     lines = (f"{count} {kind}{'s' * (count > 1)}: {place}" for (kind, place), count in places.items() if place)
     return sorted(lines)[:PLACES_SHOWN]
+
+
+def place_of(error: BaseException) -> str:
+    """Return the innermost line of the program's code in the traceback of an error; empty if there is none."""
+    own = [(frame, line) for frame, line in traceback.walk_tb(error.__traceback__) if _is_of_program(frame)]
+    return "".join(f"{frame.f_code.co_name} ({frame.f_code.co_filename}:{line})" for frame, line in own[-1:])
 
 
 def _awaiting(task: asyncio.Task[object]) -> Iterator[FrameType]:
@@ -54,5 +62,5 @@ def _place(frames: Iterable[FrameType]) -> str:
 def _is_of_program(frame: FrameType) -> bool:
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     path = frame.f_code.co_filename
-    is_library = package in _PACKAGES or path.startswith(_LIBRARIES) or path.endswith((".pxi", ".pyx"))
+    is_library = package in _PACKAGES or path.startswith(_LIBRARIES) or _INSTALLED.search(path)
     return path in ("<string>", "<stdin>") or not is_library

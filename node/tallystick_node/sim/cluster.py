@@ -182,6 +182,7 @@ class SimCluster(Clients):
         """
 
         async def begin_and_run() -> T:
+            self.timeline.watch_loop()
             if self._observer is None:
                 await self._begin()
             return await scenario(self)
