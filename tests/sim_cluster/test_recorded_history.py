@@ -8,7 +8,15 @@ import pytest
 
 from tallystick import Conflict, Consistency, TallystickError, Unavailable, Undecided, ops
 from tallystick.agents.log_reader import LogReader
-from tallystick.testing import History, SimCluster, agent_log, check_linearizability, check_revisions, check_sessions
+from tallystick.testing import (
+    History,
+    SimCluster,
+    agent_log,
+    check_linearizability,
+    check_revisions,
+    check_sessions,
+    flaky,
+)
 
 
 def verdicts(history, **model):
@@ -172,3 +180,16 @@ def test_writers_without_the_history_need_the_argument():
     history = recorded(scenario)
     assert verdicts(history)[0] == "INVALID"
     assert verdicts(history, other_writers=True) == VALID
+
+
+def test_a_flaky_client_is_recorded_like_its_original():
+    async def scenario(cluster, history):
+        agent = flaky(cluster.connect(name="booker", history=history), seed=1, rate=0.4).agent("x")
+        for _ in range(40):
+            with contextlib.suppress(TallystickError):
+                await agent.append(ops.increment("/n"), expected_seq=(await agent.rehydrate()).seq)
+        assert "Conflict [SEQ_CONFLICT]" in cluster.timeline.report()
+
+    history = recorded(scenario)
+    assert {op.outcome for op in history if op.kind == "append"} == {"ok", "failed", "undecided"}
+    assert verdicts(history) == VALID

@@ -138,6 +138,22 @@ def test_repeats_are_not_folded_across_a_fault_and_cancelled_calls_say_so():
     ]
 
 
+def test_repeats_are_not_folded_across_an_error():
+    async def scenario(cluster):
+        agent = cluster.connect().agent("x")
+        for expected_seq in (0, 1, 2, 3, 0, 0, 0, 0, 4):
+            with contextlib.suppress(Conflict):
+                await agent.append(ops.increment("/n"), expected_seq=expected_seq)
+
+    with SimCluster(nodes=1) as cluster:
+        cluster.run(scenario)
+    assert [line.partition(" until")[0] for line in calls_of(cluster.timeline.report())] == [
+        "client append x ok, seq 4 (4 times",
+        "client append x Conflict [SEQ_CONFLICT] (4 times",
+        "client append x ok, seq 5",
+    ]
+
+
 def test_a_recorded_client_warns_at_the_line_of_the_program_and_obeys_patches(monkeypatch):
     async def patched(self):
         return "patched"

@@ -17,7 +17,7 @@ CALLS_KEPT: Final = 2000
 LINES_SHOWN: Final = 100
 """A report has this many lines of calls that have ended, the newest, and as many of calls that still wait."""
 REPEATS_SHOWN: Final = 3
-"""More calls than this with the same client, method, subject and outcome share a line, unless a fault is between."""
+"""More equal calls than this share a line, unless a fault or a change of any call's outcome is between them."""
 NAME_CHARS: Final = 60
 """Longer names are cut."""
 
@@ -104,11 +104,16 @@ def printable(name: str) -> str:
 
 def _folded(calls: Sequence[LoggedCall], faults_s: Sequence[float]) -> list[list[LoggedCall]]:
     alike: dict[tuple[object, ...], list[LoggedCall]] = {}
+    outcomes: dict[tuple[str, str, str], str] = {}
+    changes = 0
     for call in calls:
+        asked = call.client, call.method, call.subject
+        changes += outcomes.get(asked, OK) != call.outcome
+        outcomes[asked] = call.outcome
         # A call during which a fault began is no repeat of those before or after it.
         before = bisect_right(faults_s, call.start_s)
         stretch = before, bisect_left(faults_s, call.end_s or call.start_s, lo=before)
-        alike.setdefault((stretch, call.client, call.method, call.subject, call.outcome), []).append(call)
+        alike.setdefault((stretch, changes, asked), []).append(call)
     groups: list[list[LoggedCall]] = []
     for repeats in alike.values():
         groups += [repeats] if len(repeats) > REPEATS_SHOWN else [[call] for call in repeats]

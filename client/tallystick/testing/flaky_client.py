@@ -10,11 +10,12 @@ from tallystick._client import Client
 from tallystick._members import Members
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import TallystickError, Unavailable
+from tallystick.errors import Conflict, TallystickError, Unavailable
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.questions import Questions
 from tallystick.sync import SyncClient
 from tallystick.testing.flaky_calls import ERRORS, FlakyCalls, Injected
+from tallystick.testing.recorded_client import record_copy
 
 DEFAULT_RATE: Final = 0.1
 
@@ -83,6 +84,7 @@ class FlakyClient(Client):
         self._contexts = Contexts(calls, namespace=namespace, actor=actor, consistency=consistency)
         self._questions = Questions(calls, namespace, self.agent)
         self._writers = WriterIdClient(calls, namespace=namespace, actor=actor)
+        record_copy(self, other_writers=Conflict in errors)
 
     @property
     def injected(self) -> list[Injected]:

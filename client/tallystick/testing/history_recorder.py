@@ -109,6 +109,10 @@ class HistoryRecorder:
                 return read(cast("Awaitable[Snapshot]", work), target, cast("Consistency", str(given)))
         return work
 
+    def expect_other_writers(self) -> None:
+        """Let the model allow gaps in all logs of the namespace from now on."""
+        self._changed(None, OTHER_WRITES)
+
     async def _append(
         self, work: Awaitable[Appended], agent: Agent, count: int, kwargs: Mapping[str, object]
     ) -> object:

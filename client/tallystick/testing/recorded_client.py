@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 _PREFIXES: Final = {
     "Client": "",
+    "FlakyClient": "",
     "Agent": "",
     "Access": "access.",
     "AppendStream": "stream.",
@@ -49,7 +50,7 @@ _PREFIXES: Final = {
 }
 """The classes whose calls are recorded, with the prefixes of their methods in a report."""
 _BLOCKS: Final = {"__aenter__": "enter", "__aexit__": "exit"}
-_NOT_RECORDED: Final = {("Client", "__aenter__"), ("Client", "__aexit__"), ("Client", "close")}
+_NOT_RECORDED: Final = {(kind, name) for kind in ("Client", "FlakyClient") for name in (*_BLOCKS, "close")}
 _NAMED: Final = {"step", "checkpoint", "fork", "steps.begin", "board.claim"}
 """Methods whose first argument is a name."""
 _STEP_OF_RUN: Final = re.compile(r"run:.*:([^:]+):[0-9a-f]{16}:\d+")
@@ -98,6 +99,19 @@ class Recorder:
         if calls_back and method.startswith("steps."):  # a step calls them from tasks of its own
             return None
         return self.calls.begin(self.client, method, f"{self.subject} ({name})" if name else self.subject)
+
+
+def record_copy(copy: object, *, other_writers: bool) -> None:
+    """Record the calls of a client that has the attributes of another one, if those of the other are recorded.
+
+    Args:
+        other_writers: the copy causes writes that are not its own calls.
+    """
+    recorder: Recorder | None = vars(copy).pop(_ORIGIN, None)
+    if recorder is not None:
+        recorder.attach(copy)
+        if other_writers and recorder.operations is not None:
+            recorder.operations.expect_other_writers()
 
 
 @functools.cache
