@@ -130,6 +130,8 @@ def test_the_checkers_notice_a_lost_a_doubled_and_a_changed_write():
         [append, replace(read, result={**read.result, "seq": 3})],
     ):
         assert verdicts([*before, *wrong])[:2] == ["INVALID"] * 2
+    lost = replace(append, result={**append.result, "seq": 1})
+    assert verdicts([*before, lost], other_writers=True)[:2] == ["INVALID"] * 2
 
 
 def test_other_kinds_of_writes_raise_no_false_alarm():
