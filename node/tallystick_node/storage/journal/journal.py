@@ -17,6 +17,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, JournalFailedError
 from tallystick_node.storage.files import FileSystem
 from tallystick_node.storage.journal.entry_index import EntryIndex
@@ -24,6 +25,7 @@ from tallystick_node.storage.journal.records import (
     HEADER,
     MAX_DATA_BYTES,
     BadRecordError,
+    BaseRecord,
     Entry,
     HardState,
     ResetRecord,
@@ -62,6 +64,7 @@ class Journal:
         self.durable_index: int = replayed.index.last_index
         self.torn_bytes_cut: int = replayed.torn_bytes_cut
         self._hard_state_pending = False
+        self._segment_requested = False
         self._restart: ResetRecord | None = None  # None once it is on disk
         self._pending: dict[int, Entry] = {}  # entries not known to be written, by ascending index
         self._pending_bytes = 0
@@ -75,17 +78,26 @@ class Journal:
 
     @classmethod
     def open(
-        cls, files: FileSystem, folder: Path, *, segment_bytes: int = SEGMENT_BYTES, cache_bytes: int = CACHE_BYTES
+        cls,
+        files: FileSystem,
+        folder: Path,
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        cache_bytes: int = CACHE_BYTES,
+        data_keys: DataKeys | None = None,
     ) -> Journal:
         """Open the journal of a folder, or create one. Removes an incomplete write at its end and syncs the rest.
 
+        With `data_keys`, new entries are encrypted with the newest one. Existing segments stay as they are.
+
         Raises:
+            KeysError: a segment is encrypted with none of `data_keys`. No file has changed.
             JournalDamagedError: the journal is damaged; names file and offset.
             UnknownFormatError: a newer version wrote it.
             DiskFullError, JournalBroken, OSError: the disk refuses an operation.
         """
-        replayed, active = recover_journal(files, folder)
-        writer = JournalWriter(files, folder, active, segment_bytes)
+        replayed, active = recover_journal(files, folder, data_keys)
+        writer = JournalWriter(files, folder, active, segment_bytes, None if data_keys is None else data_keys.newest)
         for path in replayed.void:
             writer.schedule_removal(path)
         return cls(files, replayed, writer, cache_bytes)
@@ -115,6 +127,7 @@ class Journal:
         """Whether there is anything to write that is not in the current flush."""
         if (
             self._hard_state_pending
+            or self._segment_requested
             or self._writer.has_scheduled_removals
             or len(self._pending) > self._in_flight_count
         ):
@@ -174,6 +187,14 @@ class Journal:
         self._restart = ResetRecord(index, term)
         self.durable_index = min(self.durable_index, index - 1)
 
+    def start_segment(self) -> None:
+        """Let the next flush start a new segment, even without entries, so that `compact_to` can remove the others.
+
+        The new segment has the entries that no flush has taken yet. A crash before that flush loses the request.
+        """
+        self._check()
+        self._segment_requested = True
+
     def term_at(self, index: int) -> int:
         """Return the term of an entry from `base_index` to `last_index`. Raises IndexError for others."""
         self._check()
@@ -232,15 +253,17 @@ class Journal:
         if not self.has_pending:
             return None
         entries = self._entries_to_flush()
+        before = entries[0].index - 1 if entries else self.last_index
         self._in_flight = Flush(
             entries=entries,
             hard_state=self.hard_state,
             hard_state_changed=self._hard_state_pending,
-            term_before=self._index.term_at(entries[0].index - 1) if entries else 0,
+            term_before=self._index.term_at(before) if entries else 0,
             restart=self._restart,
+            new_segment=BaseRecord(before, self._index.term_at(before)) if self._segment_requested else None,
         )
         self._in_flight_count = len(entries)
-        self._hard_state_pending = False
+        self._hard_state_pending = self._segment_requested = False
         return self._in_flight
 
     def write_flush(self, flush: Flush) -> None:
@@ -361,7 +384,7 @@ class Journal:
             raise JournalDamagedError(segment.path, offset, "its header is incomplete or damaged")
         data = self._files.read_at(segment.path, offset, header.size_bytes)
         try:
-            _, record = decode(data, 0, key=segment.key, offset=offset)
+            _, record = decode(data, 0, key=segment.key, offset=offset, cipher=segment.cipher)
         except BadRecordError as bad:
             raise JournalDamagedError(segment.path, offset, str(bad)) from bad
         if not isinstance(record, Entry):

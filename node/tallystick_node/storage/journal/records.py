@@ -1,7 +1,7 @@
 """Encode and decode the records of the journal.
 
     header   body length u32 | kind u8 | flags u8 | zero u16 | bytes since the start of the flush u32 | header CRC u32
-    body     padded with zeros to a multiple of 8
+    body     padded with zeros to a multiple of 8; in an encrypted segment as in `record_cipher.py`
     trailer  body CRC u32 | END u32
 
 docs/architecture.md describes the whole format.
@@ -9,6 +9,7 @@ docs/architecture.md describes the whole format.
 - Numbers are little-endian. Records start at a multiple of 8 bytes.
 - Every byte is covered by a CRC-32 (zlib) or has one valid value. Both CRCs are seeded with the segment's key and the
   record's offset, so a record that was copied into a payload is not mistaken for a record.
+- The CRCs cover the encrypted body, so incomplete writes are recognized in the same way in all segments.
 - Any change of these bytes needs a new format version of the segment.
 """
 
@@ -19,6 +20,8 @@ import struct
 import zlib
 from dataclasses import dataclass
 from typing import Final, TypeAlias
+
+from tallystick_node.storage.journal.record_cipher import RecordCipher
 
 HEADER: Final = struct.Struct("<IBBHII")
 TRAILER: Final = struct.Struct("<II")
@@ -126,9 +129,11 @@ def _body_of(record: Record) -> tuple[Kind, bytes]:
             return Kind.HARD_STATE, _VOTE.pack(record.term, _VOTED) + record.voted_for.encode()
 
 
-def encode(record: Record, *, key: int, offset: int, flush_start: int) -> bytes:
+def encode(record: Record, *, key: int, offset: int, flush_start: int, cipher: RecordCipher | None = None) -> bytes:
     """Return the bytes of a record, for `offset` in the segment with `key`, in a flush that starts at `flush_start`."""
     kind, body = _body_of(record)
+    if cipher is not None:
+        body = cipher.encrypt(body, offset, kind)
     seed = _seed(key, offset)
     length = len(body)
     body += bytes(_padded_length(length) - length)
@@ -153,7 +158,9 @@ def decode_header(buffer: bytes, at: int, *, key: int, offset: int) -> Header | 
     return Header(length, kind, bool(flags & _HAS_ZEROS), offset - back)
 
 
-def decode(buffer: bytes, at: int, *, key: int, offset: int) -> tuple[Header, Record]:
+def decode(
+    buffer: bytes, at: int, *, key: int, offset: int, cipher: RecordCipher | None = None
+) -> tuple[Header, Record]:
     """Return the record at index `at` of the buffer, `offset` in its file.
 
     Raises:
@@ -174,7 +181,12 @@ def decode(buffer: bytes, at: int, *, key: int, offset: int) -> tuple[Header, Re
         raise BadRecordError("the CRC does not match the body")
     if end != END:
         raise BadRecordError("the record has an invalid end")
-    return header, _record_of(header.kind, body[: header.length])
+    if cipher is None:
+        return header, _record_of(header.kind, body[: header.length])
+    content = cipher.decrypt(body[: header.length], offset, header.kind)
+    if content is None:
+        raise BadRecordError("the record was changed or moved after it was encrypted")
+    return header, _record_of(header.kind, content)
 
 
 def _record_of(kind: int, body: bytes) -> Record:

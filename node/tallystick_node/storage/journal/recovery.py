@@ -6,6 +6,7 @@ docs/architecture.md lists the tests in their order.
 - Data that may have been acknowledged is never removed: if the two cases look the same, it is damage.
 - All data is synced before it is used.
 - Segments older than the newest one that starts with a reset are void. They are not read, and some may be missing.
+- A missing key is noticed before any file changes.
 """
 
 from __future__ import annotations
@@ -15,9 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, StorageError
 from tallystick_node.storage.files import FileSystem
 from tallystick_node.storage.journal.entry_index import EntryIndex
+from tallystick_node.storage.journal.record_cipher import RecordCipher
 from tallystick_node.storage.journal.records import (
     ALIGNMENT,
     HEADER,
@@ -37,8 +40,8 @@ from tallystick_node.storage.journal.segment import (
     ActiveSegment,
     FileHeader,
     SegmentInfo,
-    is_reset_segment,
     parse_name,
+    peek_file_header,
     read_file_header,
 )
 
@@ -60,18 +63,22 @@ class RecoveredJournal:
     void: list[Path]
 
 
-def recover_journal(files: FileSystem, folder: Path) -> tuple[RecoveredJournal, ActiveSegment]:
+def recover_journal(
+    files: FileSystem, folder: Path, data_keys: DataKeys | None = None
+) -> tuple[RecoveredJournal, ActiveSegment]:
     """Read the journal of a folder, or create one. Removes an incomplete write at its end.
 
     Raises:
+        KeysError: a segment is encrypted with none of `data_keys`.
         JournalDamagedError, UnknownFormatError: the journal must not be used.
         DiskFullError, OSError: the disk refuses an operation.
     """
     files.make_folder(folder)
-    void, paths = _segment_paths(files, folder)
+    void, paths = _segment_paths(files, folder, data_keys)
     result = RecoveredJournal(EntryIndex(0, 0), HardState(0, None), [], 0, void)
     if not paths:
-        active = ActiveSegment.create(files, folder, 1, BaseRecord(0, 0), result.hard_state)
+        data_key = None if data_keys is None else data_keys.newest
+        active = ActiveSegment.create(files, folder, 1, BaseRecord(0, 0), result.hard_state, data_key)
         result.segments.append(active.info)
         return result, active
     last = files.open_append(paths[-1])
@@ -80,7 +87,7 @@ def recover_journal(files: FileSystem, folder: Path) -> tuple[RecoveredJournal, 
         last.fdatasync()
         files.sync_folder(folder)
         for path in paths:
-            torn_bytes = _replay_segment(result, path, files.read(path), is_last=path == paths[-1])
+            torn_bytes = _replay_segment(result, path, files.read(path), data_keys, is_last=path == paths[-1])
             if torn_bytes:
                 last.truncate(result.segments[-1].size_bytes)
                 last.fdatasync()
@@ -91,14 +98,14 @@ def recover_journal(files: FileSystem, folder: Path) -> tuple[RecoveredJournal, 
     return result, ActiveSegment(last, result.segments[-1])
 
 
-def _segment_paths(files: FileSystem, folder: Path) -> tuple[list[Path], list[Path]]:
+def _segment_paths(files: FileSystem, folder: Path, data_keys: DataKeys | None) -> tuple[list[Path], list[Path]]:
     """Return the void segments and the valid ones. Removes unfinished files."""
     paths = [folder / name for name in files.list_names(folder) if name.startswith(PREFIX)]
-    for path in paths:
-        if path.name.endswith(UNFINISHED):
-            files.remove(path)
+    unfinished = [path for path in paths if path.name.endswith(UNFINISHED)]
     paths = [path for path in paths if not path.name.endswith(UNFINISHED)]
-    newest_restart = next((at for at in reversed(range(len(paths))) if is_reset_segment(files, paths[at])), 0)
+    newest_restart = _first_valid(files, paths, data_keys)
+    for path in unfinished:
+        files.remove(path)
     void, paths = paths[:newest_restart], paths[newest_restart:]
     expected = parse_name(paths[0])[0] if paths else 0
     for path in paths:
@@ -109,15 +116,38 @@ def _segment_paths(files: FileSystem, folder: Path) -> tuple[list[Path], list[Pa
     return void, paths
 
 
-def _replay_segment(result: RecoveredJournal, path: Path, data: bytes, *, is_last: bool) -> int:
+def _first_valid(files: FileSystem, paths: list[Path], data_keys: DataKeys | None) -> int:
+    """Return the position of the newest reset, or 0. Raises KeysError if a segment from there on lacks its key."""
+    for at in reversed(range(len(paths))):
+        header = peek_file_header(files, paths[at])
+        if header is not None:
+            header.cipher(paths[at], data_keys)
+            if header.restarts:
+                return at
+    return 0
+
+
+def read_records(path: Path, data: bytes, data_keys: DataKeys | None) -> tuple[FileHeader, list[Record]]:
+    """Return header and records of a segment that has no incomplete write. Raises as `recover_journal` does."""
+    header = read_file_header(path, data)
+    found = _records(data, header.first_record, header.key, header.cipher(path, data_keys))
+    try:
+        return header, [record for _, _, record in found]
+    except _Unreadable as bad:
+        raise JournalDamagedError(path, bad.offset, bad.what) from bad
+
+
+def _replay_segment(
+    result: RecoveredJournal, path: Path, data: bytes, data_keys: DataKeys | None, *, is_last: bool
+) -> int:
     """Read one segment into the result, and return the size of the incomplete write at its end."""
     file_header = read_file_header(path, data)
-    key = file_header.key
+    key, cipher = file_header.key, file_header.cipher(path, data_keys)
     sequence, first_index = parse_name(path)
-    end = _replay_head(result, path, data, file_header)
+    end = _replay_head(result, path, data, file_header, cipher)
     base_index = first_index - 1
     try:
-        for offset, header, record in _records(data, end, key):
+        for offset, header, record in _records(data, end, key, cipher):
             _take(result, path, offset, record, sequence, base_index)
             end = offset + header.size_bytes
     except _Unreadable as bad:
@@ -125,7 +155,7 @@ def _replay_segment(result: RecoveredJournal, path: Path, data: bytes, *, is_las
         damage = _damage_at(data, end, key) if is_last else "a newer segment follows"
         if damage is not None:
             raise JournalDamagedError(path, end, f"{bad.what}; {damage}") from bad
-    result.segments.append(SegmentInfo(path, sequence, base_index, key, end))
+    result.segments.append(SegmentInfo(path, sequence, base_index, key, end, cipher))
     return len(data) - end
 
 
@@ -136,24 +166,26 @@ class _Unreadable(Exception):
         self.what = what
 
 
-def _records(data: bytes, start: int, key: int) -> Iterator[tuple[int, Header, Record]]:
+def _records(data: bytes, start: int, key: int, cipher: RecordCipher | None) -> Iterator[tuple[int, Header, Record]]:
     offset = start
     while offset < len(data):
         try:
-            header, record = decode(data, offset, key=key, offset=offset)
+            header, record = decode(data, offset, key=key, offset=offset, cipher=cipher)
         except BadRecordError as bad:
             raise _Unreadable(offset, str(bad)) from bad
         yield offset, header, record
         offset += header.size_bytes
 
 
-def _replay_head(result: RecoveredJournal, path: Path, data: bytes, header: FileHeader) -> int:
+def _replay_head(
+    result: RecoveredJournal, path: Path, data: bytes, header: FileHeader, cipher: RecordCipher | None
+) -> int:
     """Read the base and the hard state of a segment, and return the offset after them."""
     key, start = header.key, header.first_record
     try:
-        base_header, base = decode(data, start, key=key, offset=start)
+        base_header, base = decode(data, start, key=key, offset=start, cipher=cipher)
         state_at = start + base_header.size_bytes
-        state_header, state = decode(data, state_at, key=key, offset=state_at)
+        state_header, state = decode(data, state_at, key=key, offset=state_at, cipher=cipher)
     except BadRecordError as bad:
         raise JournalDamagedError(path, start, f"the start of the segment: {bad}") from bad
     if not isinstance(base, ResetRecord if header.restarts else BaseRecord) or not isinstance(state, HardState):

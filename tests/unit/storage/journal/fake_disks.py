@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
+from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
+from tallystick_node.storage.encryption.master_keys import LocalKey
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.files import AppendFile, RealFiles
 from tallystick_node.storage.journal.journal import Entry, HardState, Journal
 
 SECTOR_BYTES = 512
+ONCE = pytest.mark.parametrize("encrypted", [False], ids=["own keys"], indirect=True)
+"""For a test that `conftest.py` must not repeat with a key."""
 
 
 @dataclass(frozen=True)
@@ -22,6 +30,10 @@ class Content:
     base: tuple[int, int]
     hard_state: HardState
     entries: list[Entry]
+
+
+def new_data_keys() -> DataKeys:
+    return DataKeys((DataKey.new([LocalKey(os.urandom(32))], datetime.now(UTC)),))
 
 
 def content(journal: Journal) -> Content:

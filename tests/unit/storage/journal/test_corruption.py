@@ -37,7 +37,10 @@ def make() -> tuple[MemoryFiles, Journal]:
         journal.set_hard_state(index, "n1" if index % 2 else None)
         journal.append(index, index, payload(index, index, 120))
         flush(journal)
-    assert [files.read(path)[8] for path in files.paths()] == [2, 1, 1]  # formats: one begins anew, the others go on
+    assert [files.read(path)[8] for path in files.paths()] in (
+        [2, 1, 1],
+        [4, 3, 3],
+    )  # formats: one begins anew, the others go on
     return files, journal
 
 

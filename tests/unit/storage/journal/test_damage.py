@@ -13,7 +13,7 @@ import pytest
 from tallystick_node.storage.errors import JournalDamagedError, UnknownFormatError
 from tallystick_node.storage.files import FileSystem, RealFiles
 from tallystick_node.storage.journal.journal import Journal
-from tests.unit.storage.journal.fake_disks import MemoryFiles, content, fill, flush, payload
+from tests.unit.storage.journal.fake_disks import ONCE, MemoryFiles, content, fill, flush, payload
 
 FOLDER = Path("/journal")
 SEGMENT_BYTES = 700
@@ -59,13 +59,18 @@ LARGE = ("long text", "few other bytes")
 
 
 RUNS = [
-    pytest.param(data, change, marks=pytest.mark.long if data in LARGE and change != "all bits" else ())
+    pytest.param(False, data, change, marks=pytest.mark.long if data in LARGE and change != "all bits" else ())
     for data in DATA
     for change in CHANGES
 ]
+ENCRYPTED_RUNS = [  # all data look the same when they are encrypted
+    pytest.param(True, "text", "lowest bit"),
+    pytest.param(True, "text", "to zero", marks=pytest.mark.long),
+    pytest.param(True, "long text", "all bits", marks=pytest.mark.long),
+]
 
 
-@pytest.mark.parametrize(("data", "change"), RUNS)
+@pytest.mark.parametrize(("encrypted", "data", "change"), RUNS + ENCRYPTED_RUNS, indirect=["encrypted"])
 def test_every_changed_byte_is_refused(data: str, change: str) -> None:
     files = journal_in_memory(DATA[data])
     checked = 0
@@ -210,9 +215,9 @@ def test_a_newer_format_is_refused_with_a_sentence(tmp_path: Path) -> None:
     journal.close()
     (path,) = segments(tmp_path)
     data = bytearray(path.read_bytes())
-    struct.pack_into("<I", data, 8, 3)
+    struct.pack_into("<I", data, 8, 5)
     path.write_bytes(data)
-    with pytest.raises(UnknownFormatError, match="format 3, but this version reads only formats 1 to 2"):
+    with pytest.raises(UnknownFormatError, match="format 5, but this version reads only formats 1 to 4"):
         Journal.open(RealFiles(), tmp_path)
 
 
@@ -246,7 +251,7 @@ def test_an_entry_as_consensus_writes_it_can_be_told_from_a_hole() -> None:
 
 
 @pytest.mark.parametrize("zeros", [False, True])
-def test_a_sector_never_written_is_a_torn_tail_if_that_can_be_told(zeros: bool) -> None:
+def test_a_sector_never_written_is_a_torn_tail_if_that_can_be_told(zeros: bool, encrypted: bool) -> None:
     files = MemoryFiles(random.Random(0))
     journal = Journal.open(files, FOLDER)
     fill(journal, [1])
@@ -256,7 +261,7 @@ def test_a_sector_never_written_is_a_torn_tail_if_that_can_be_told(zeros: bool) 
     flush(journal)
     hole_at(files, 1024, 1536)
     assert start < 1024
-    if zeros:
+    if zeros and not encrypted:
         assert Journal.open(files.copy(), FOLDER).last_index == 3, "nothing changed"
         files.damage(files.paths()[-1], lambda held: held.__setitem__(start + 40, 1))
         with pytest.raises(JournalDamagedError, match="unknown whether it was written"):
@@ -294,6 +299,7 @@ def test_damage_that_comes_while_running_is_found_by_reading(tmp_path: Path) -> 
     assert journal.entry(1).data == payload(1, 1, 100)
 
 
+@ONCE
 def test_the_bytes_are_as_documented(tmp_path: Path) -> None:
     """A reader of its own, from docs/architecture.md: the format must not change unnoticed."""
     journal = Journal.open(RealFiles(), tmp_path)

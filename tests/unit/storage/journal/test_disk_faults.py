@@ -15,7 +15,16 @@ import pytest
 from tallystick_node.storage.errors import DiskFullError, JournalDamagedError, JournalFailedError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.journal.journal import Entry, HardState, Journal
-from tests.unit.storage.journal.fake_disks import FaultyFiles, MemoryFiles, PowerCut, content, fill, flush, payload
+from tests.unit.storage.journal.fake_disks import (
+    ONCE,
+    FaultyFiles,
+    MemoryFiles,
+    PowerCut,
+    content,
+    fill,
+    flush,
+    payload,
+)
 
 FOLDER = Path("/journal")
 
@@ -215,6 +224,7 @@ while True:
 """
 
 
+@ONCE
 def test_what_was_acknowledged_survives_kill_9(tmp_path: Path) -> None:
     acknowledged = 0
     for _ in range(3):

@@ -226,10 +226,10 @@ def _written_by_a_restart(index: int) -> tuple[MemoryFiles, Path, Content]:
 
 
 @PLACES
-def test_every_prefix_of_what_it_writes(index: int) -> None:
+def test_every_prefix_of_what_it_writes(index: int, encrypted: bool) -> None:
     files, new, before = _written_by_a_restart(index)
     data = files.read(new)
-    head_bytes = 32 + 40 + 48
+    head_bytes = 40 + 72 + 64 if encrypted else 32 + 40 + 48
     for length in range(len(data) + 1):
         if length < head_bytes:  # the head is written under another name
             twin = files.copy()
@@ -272,7 +272,7 @@ def test_a_void_segment_may_be_damaged(change: Callable[[int], int]) -> None:
             assert content(Journal.open(twin, FOLDER)) == begun_anew(20)
 
 
-def test_segments_after_it_are_as_ever(tmp_path: Path) -> None:
+def test_segments_after_it_are_as_ever(tmp_path: Path, encrypted: bool) -> None:
     journal = old_journal(RealFiles(), tmp_path)
     restart(journal, 20)
     fill(journal, range(22, 30), term=6)  # 22 replaces an entry
@@ -281,7 +281,9 @@ def test_segments_after_it_are_as_ever(tmp_path: Path) -> None:
     found = content(journal)
     assert (found.base, [entry.index for entry in found.entries]) == ((25, 6), [26, 27, 28, 29])
     journal.close()
-    assert all(path.read_bytes()[8] == 1 for path in tmp_path.iterdir())  # older builds read this again
+    assert all(
+        path.read_bytes()[8] == (3 if encrypted else 1) for path in tmp_path.iterdir()
+    )  # older builds read this again
     journal = Journal.open(RealFiles(), tmp_path)
     assert content(journal) == found
     journal.close()
