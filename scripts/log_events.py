@@ -50,6 +50,7 @@ MEANINGS: Final = {
     "disk_full": "No disk space for the journal, the state or its sync: `what`. Logged once, until there is space",
     "disk_has_room": "The disk has space again after `disk_full`",
     "document_set_aside": "Reading context `guid` crashes the document worker: refused until a peer sends another copy",
+    "encryption_waits": "The node has `encryption_key`, but its folder is not encrypted yet: `why` says what to do",
     "folder_lost": "The node of a store in a folder ends at once, since its folder is gone or taken: `why`",
     "grpc_message": "A line written by gRPC's C library, and its `count` in a minute (nodes with TLS)",
     "handed_over": "The stopping leader transferred leadership to `leader_id`",

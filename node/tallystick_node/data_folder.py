@@ -1,7 +1,7 @@
 """Open a node's data folder, and repair it where that is safe.
 
-The parts are opened in this order: identity and lock, journal, a downloaded copy of the state that is not installed
-yet, state.
+The parts are opened in this order: keyring, identity and lock, journal, a downloaded copy of the state that is not
+installed yet, state. A node with a master key calls `prepare_encryption` first.
 
 - A damaged state is renamed if a peer can send a copy. No acknowledged write is lost, since the journal is valid.
   Damage found while the node runs is handled the same way when the folder is closed.
@@ -15,11 +15,22 @@ import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
+from tallystick_node.config.key_settings import tls_needed
 from tallystick_node.config.values import NodeConfig
+from tallystick_node.consensus.members import FIRST_VERSION, Members, decode_members
+from tallystick_node.contexts.documents.open_database import move_damaged_database
 from tallystick_node.host import Host
 from tallystick_node.services.applier import apply_journal
 from tallystick_node.storage.disk_failures import diagnose
+from tallystick_node.storage.encryption.conversion import encrypt_folder, is_converted
+from tallystick_node.storage.encryption.data_keys import DataKeys
+from tallystick_node.storage.encryption.databases import encrypted_databases
+from tallystick_node.storage.encryption.folder import check_plain, check_unchanged, find_keyring
+from tallystick_node.storage.encryption.folder_files import JOURNAL_NAME, plain_leftovers
+from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
+from tallystick_node.storage.encryption.node_keys import NodeKeys
 from tallystick_node.storage.errors import (
     DatabaseDamagedError,
     DiskFailedError,
@@ -37,6 +48,27 @@ from tallystick_node.storage.state.install import STATE_NAME, discard, finish_in
 
 log = logging.getLogger(__name__)
 
+ENCRYPTION_VERSION: Final = 4
+"""Peer version from which every member reads the copies of an encrypted node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Encryption:
+    """Result of `prepare_encryption`. The default is that of a node without a master key.
+
+    Attributes:
+        data_keys: None while the folder is plain.
+        stored: the keyring that they are from.
+        waits: why the folder is not encrypted, or not completely, although the node has a master key.
+    """
+
+    data_keys: DataKeys | None = None
+    stored: StoredKeyring | None = None
+    waits: str = ""
+
+
+PLAIN: Final = Encryption()
+
 
 @dataclass(frozen=True, slots=True)
 class DataFolder:
@@ -47,6 +79,10 @@ class DataFolder:
     database: Database
     is_begun_again: bool = False
     """The node was replaced since it was set up, so it starts like one that joins."""
+    data_keys: DataKeys | None = None
+    """None if the folder is plain."""
+    encryption_waits: str = ""
+    """As `Encryption.waits`."""
 
 
 def root_cause(error: BaseException) -> BaseException:
@@ -57,17 +93,31 @@ def root_cause(error: BaseException) -> BaseException:
 
 
 @contextlib.contextmanager
-def open_data(config: NodeConfig, host: Host) -> Iterator[DataFolder]:
+def open_data(config: NodeConfig, host: Host, encryption: Encryption = PLAIN) -> Iterator[DataFolder]:
     """Open the data folder and close it on exit.
 
     Raises:
-        StorageError: the folder belongs to another node, is in use, or is damaged.
+        StorageError: the folder belongs to another node, is in use, is damaged, or needs a key.
     """
     check_libraries()
+    folder = config.data_folder
+    if encryption.data_keys is None:
+        check_plain(folder)
+    with _open_identity(config, host) as identity:
+        check_unchanged(folder, encryption.stored)
+        with _open_parts(config, host, encryption.data_keys) as (journal, database):
+            if encryption.data_keys is not None and config.tls is None and len(_members(database).all) > 1:
+                raise tls_needed()  # the members were added after the settings were written
+            is_begun_again = bool(replaced_data_id(host.files, folder))
+            yield DataFolder(identity, journal, database, is_begun_again, encryption.data_keys, encryption.waits)
+
+
+@contextlib.contextmanager
+def _open_parts(config: NodeConfig, host: Host, data_keys: DataKeys | None) -> Iterator[tuple[Journal, Database]]:
     folder, has_peers = config.data_folder, len(config.members) > 1
     with contextlib.ExitStack() as opened:
-        identity = opened.enter_context(_open_identity(config, host))
-        journal = Journal.open(host.files, folder / "journal", segment_bytes=config.journal_segment_bytes)
+        opened.enter_context(encrypted_databases(folder, data_keys))
+        journal = Journal.open(host.files, folder / JOURNAL_NAME, segment_bytes=config.journal_segment_bytes)
         opened.callback(journal.close)
         _finish_install(folder, journal, has_peers=has_peers)
         opened.push(_judging(folder, has_peers=has_peers))
@@ -75,7 +125,76 @@ def open_data(config: NodeConfig, host: Host) -> Iterator[DataFolder]:
         opened.callback(database.close)
         _check_match(folder, journal, database)
         _apply_recorded(journal, database)
-        yield DataFolder(identity, journal, database, is_begun_again=bool(replaced_data_id(host.files, folder)))
+        yield journal, database
+
+
+def prepare_encryption(config: NodeConfig, host: Host, keys: NodeKeys) -> Encryption:
+    """Encrypt the data folder if the cluster allows it, or finish that. Blocks for about 4 s for each 100 MB.
+
+    Raises:
+        StorageError: as `open_data`.
+    """
+    check_libraries()
+    folder = config.data_folder
+    with _open_identity(config, host):
+        keyring = keys.existing()
+        waits = _reason_to_wait(config, host) if keyring is None else ""
+        if not waits:
+            keyring = keyring or keys.create()
+            waits = _encrypt(config, keyring)
+        if waits:
+            log.warning("the data folder is not encrypted yet", extra={"event": "encryption_waits", "why": waits})
+        for path in plain_leftovers(folder):
+            extra = {"event": "plain_data_left", "path": str(path)}
+            log.warning("data from before this node was replaced is not encrypted: remove it", extra=extra)
+        return Encryption(None if keyring is None else keyring.data_keys, find_keyring(folder), waits)
+
+
+def _reason_to_wait(config: NodeConfig, host: Host) -> str:
+    """Return why a plain folder must stay plain, or nothing."""
+    if not any((config.data_folder / name).exists() for name in (JOURNAL_NAME, STATE_NAME)):
+        return ""
+    with _open_parts(config, host, None) as (journal, database):
+        members, is_empty = _members(database), journal.last_index == 0
+    if config.tls is None and len(members.all) > 1:
+        raise tls_needed()
+    if is_empty or members.version >= ENCRYPTION_VERSION or len(members.all or config.members) == 1:
+        return ""
+    return (
+        f"this node last saw cluster version {members.version}, but encryption needs {ENCRYPTION_VERSION}: upgrade "
+        "all nodes, then restart this one"
+    )
+
+
+def _members(database: Database) -> Members:
+    return Members.of((), FIRST_VERSION) if database.members is None else decode_members(database.members)
+
+
+def _encrypt(config: NodeConfig, keyring: Keyring) -> str:
+    """Encrypt the files that are plain. Return why some stay plain, or nothing."""
+    folder = config.data_folder
+    if is_converted(folder):
+        return ""
+
+    def rename(error: DatabaseDamagedError) -> None:
+        if error.path.name == STATE_NAME:
+            _rename_damaged(folder, error)
+        elif error.path.parent == folder:
+            discard(folder)
+        else:
+            extra = {
+                "event": "contexts_put_aside",
+                "why": f"{error}; renamed to {move_damaged_database(error.path.parent)}",
+            }
+            log.error("renamed the damaged database of contexts", extra=extra)
+
+    log.info("encrypting the data folder; the node does not serve meanwhile", extra={"event": "folder_encrypting"})
+    try:
+        encrypt_folder(folder, keyring, rename if len(config.members) > 1 else None)
+    except DiskFullError:  # a node opens plain files beside encrypted ones
+        return "the disk has no space for a copy of the largest file: free some, then restart this node"
+    log.info("the data folder is encrypted", extra={"event": "folder_encrypted"})
+    return ""
 
 
 def _open_identity(config: NodeConfig, host: Host) -> Identity:

@@ -25,7 +25,7 @@ from tallystick_node.config.values import NodeConfig, TLSConfig
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica_digests import ReplicaDivergedError
 from tallystick_node.consensus.settings import Tuning
-from tallystick_node.data_folder import DataFolder, open_data, root_cause
+from tallystick_node.data_folder import PLAIN, DataFolder, Encryption, open_data, root_cause
 from tallystick_node.host import Host
 from tallystick_node.joining.calls import serve_join
 from tallystick_node.joining.empty_node import EmptyNode, Start
@@ -298,19 +298,25 @@ def tuning_of(config: NodeConfig) -> Tuning:
 
 @contextlib.asynccontextmanager
 async def open_node(
-    config: NodeConfig, host: Host, tuning: Tuning | None = None, *, stopping: asyncio.Event | None = None
+    config: NodeConfig,
+    host: Host,
+    tuning: Tuning | None = None,
+    *,
+    stopping: asyncio.Event | None = None,
+    encryption: Encryption = PLAIN,
 ) -> AsyncIterator[Node]:
     """Open the data folder and yield its node; close both on exit.
 
     Args:
         tuning: consensus settings in place of the configured ones.
         stopping: ends the wait of an empty node with `auto_join`.
+        encryption: from `prepare_encryption`, for a node with a master key.
 
     Raises:
         StoppedWaitingError: `stopping` ended that wait.
         StorageError: the data folder belongs to another node, is in use, or is damaged. The message says what to do.
     """
-    with open_data(config, host) as data:
+    with open_data(config, host, encryption) as data:
         config = replace(config, join=config.join or data.is_begun_again)
         start = Start(config.join)
         if config.auto_join and data.journal.hard_state.term == 0:  # it has never voted, or received an entry

@@ -7,12 +7,15 @@ import contextlib
 import gc
 import logging
 import signal
+import threading
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future
+from datetime import UTC, datetime
 from typing import Final
 
 from tallystick.v1.maintenance_pb2 import CompactFilesResponse
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.data_folder import root_cause
+from tallystick_node.data_folder import PLAIN, prepare_encryption, root_cause
 from tallystick_node.file_compaction import compact_between_runs
 from tallystick_node.host import Host
 from tallystick_node.joining.empty_node import StoppedWaitingError
@@ -20,6 +23,8 @@ from tallystick_node.member_data import Replaced
 from tallystick_node.node import Node, open_node
 from tallystick_node.ports import wait_for_port
 from tallystick_node.real_host import RealHost
+from tallystick_node.storage.encryption.databases import encrypted_databases
+from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
 
 log = logging.getLogger(__name__)
 
@@ -28,16 +33,21 @@ _GC_THRESHOLDS: Final = (50_000, 20, 100)
 
 
 async def serve(
-    config: NodeConfig, on_open: Callable[[Node], None] = lambda _: None, *, host: Host | None = None
+    config: NodeConfig,
+    on_open: Callable[[Node], None] = lambda _: None,
+    *,
+    host: Host | None = None,
+    master_keys: Callable[[], MasterKeys] | None = None,
 ) -> None:
     """Run a node until SIGTERM or SIGINT.
 
     Args:
         on_open: called with the node before it serves.
         host: replaces `RealHost`.
+        master_keys: returns the keys that encrypt the data folder. It is called once, on a thread.
 
     Raises:
-        StorageError: the data folder belongs to another node, is in use, or is damaged. The message says what to do.
+        StorageError: the data folder belongs to another node, is in use, is damaged, or needs another key.
         PortInUse: another process listens on one of the addresses.
     """
     frames = (config.client_frames_address, config.peer_frames_address)
@@ -47,12 +57,16 @@ async def serve(
             await wait_for_port(address)
     signals, runs_again = _Signals(), True
     compacted: dict[str, CompactFilesResponse] = {}
-    if config.auto_join:
+    if config.auto_join or master_keys is not None:
         signals.listen()
     try:
         async with _health_checks(config, signals):
+            keys = None if master_keys is None else await _open_keys(config, master_keys, signals.came)
             while runs_again and not signals.came.is_set():
-                async with open_node(config, host or RealHost(), stopping=signals.came) as node:
+                machine, encryption = host or RealHost([config.encryption_key, config.encryption_old_key]), PLAIN
+                if keys is not None:  # on a thread, so that health checks are answered
+                    encryption = await asyncio.to_thread(prepare_encryption, config, machine, keys)
+                async with open_node(config, machine, stopping=signals.came, encryption=encryption) as node:
                     signals.stop_node(node)
                     if config.peer_address is not None:  # clients of a store in a folder would start a second node
                         node.maintenance.allow_compaction(node.stop, compacted)
@@ -61,13 +75,38 @@ async def serve(
                     runs_again = await _run(node)
                     signals.node = None
                 if node.maintenance.compaction_id and not signals.came.is_set():
-                    result = await compact_between_runs(config.data_folder, signals.came.is_set)
+                    with encrypted_databases(config.data_folder, encryption.data_keys):
+                        result = await compact_between_runs(config.data_folder, signals.came.is_set)
                     node.maintenance.keep_result(result)
                     runs_again = True
     except StoppedWaitingError:
         return
     finally:
         signals.ignore()
+
+
+async def _open_keys(config: NodeConfig, master_keys: Callable[[], MasterKeys], stopping: asyncio.Event) -> NodeKeys:
+    """Open the keyring on a thread that the exit doesn't wait for: a key service may not answer for a minute.
+
+    Raises:
+        StoppedWaitingError: `stopping` was set first.
+    """
+    result: Future[NodeKeys] = Future()
+    result.set_running_or_notify_cancel()
+
+    def open_keys() -> None:
+        try:
+            result.set_result(NodeKeys(config.data_folder, master_keys(), datetime.now(UTC)))
+        except BaseException as error:  # noqa: BLE001 - raised again below
+            result.set_exception(error)
+
+    threading.Thread(target=open_keys, name="keys", daemon=True).start()
+    opened, stopped = asyncio.wrap_future(result), asyncio.ensure_future(stopping.wait())
+    await asyncio.wait((opened, stopped), return_when=asyncio.FIRST_COMPLETED)
+    stopped.cancel()
+    if opened.cancel():
+        raise StoppedWaitingError
+    return opened.result()
 
 
 @contextlib.asynccontextmanager

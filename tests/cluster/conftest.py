@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.harness import Cluster
+from tests.cluster.harness_encryption import Keys, make_keys
 from tests.cluster.harness_snapshots import make_compacted
 
 
@@ -31,3 +32,9 @@ def compacted(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("compacted")
     asyncio.run(make_compacted(folder))
     return folder
+
+
+@pytest.fixture(scope="session")
+def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
+    """Keys and certificates for encrypted clusters (`harness_encryption.py`)."""
+    return make_keys(tmp_path_factory.mktemp("keys"))

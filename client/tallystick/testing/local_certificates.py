@@ -1,4 +1,4 @@
-"""Certificates and tokens of a local cluster, made by the command line."""
+"""Certificates, tokens and keys of a local cluster, made by the command line."""
 
 from __future__ import annotations
 
@@ -37,6 +37,19 @@ class LocalCertificates:
         """Add a token to a running cluster, and return it."""
         tls = (f"--tls-ca={self.ca}", f"--tls-cert={self.admin.cert!s}", f"--tls-key={self.admin.key!s}")
         return await _run("access", "token", f"--endpoints={','.join(endpoints)}", *tls, "--", name)
+
+
+class LocalKeys:
+    """The files of `tallystick keys new` in a folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.flags = (f"--encryption-key=file:{folder / 'master.key'}", f"--recovery-key={folder / 'recovery.pub'}")
+
+    async def make(self) -> None:
+        """Make the keys, unless an earlier cluster in the same folder has made them."""
+        if not (self._folder / "master.key").exists():
+            await _run("keys", "new", str(self._folder))
 
 
 async def _run(*arguments: str) -> str:

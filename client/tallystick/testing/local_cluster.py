@@ -36,7 +36,7 @@ from tallystick import Client, Consistency, NodeStatus
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.fail_next import FailNext
 from tallystick.testing.link_faults import LinkFaults
-from tallystick.testing.local_certificates import LocalCertificates
+from tallystick.testing.local_certificates import LocalCertificates, LocalKeys
 from tallystick.testing.local_processes import START_S, TIMEOUT_S
 from tallystick.testing.machine_faults import MachineFaults
 from tallystick.testing.network import CLIENTS
@@ -63,6 +63,7 @@ class LocalCluster(MachineFaults, LinkFaults):
         folder: folder for data and logs, which is kept. None: a temporary folder, which is removed at the end.
         flags: further options of `tallystick serve` for all nodes.
         token_ports: use TLS, and give each node a `token_endpoint`. `connect` then returns an administrator's client.
+        encrypted: use TLS, and encrypt the nodes' data with keys in `<folder>/keys`. Needs the extra [encryption].
 
     Raises:
         ValueError: no nodes, more than `NODES_MAX`, or a duplicate name.
@@ -76,6 +77,7 @@ class LocalCluster(MachineFaults, LinkFaults):
         folder: Path | None = None,
         flags: Sequence[str] = (),
         token_ports: bool = False,
+        encrypted: bool = False,
     ) -> None:
         count = nodes if isinstance(nodes, int) else len(nodes)
         if not 1 <= count <= NODES_MAX:
@@ -86,11 +88,12 @@ class LocalCluster(MachineFaults, LinkFaults):
         self._is_temporary = folder is None
         self._was_entered = False
         folder = folder or Path(tempfile.gettempdir()) / f"tallystick-{uuid.uuid4().hex}"
-        certificates = self._certificates = LocalCertificates(folder / "certs") if token_ports else None
+        certificates = self._certificates = LocalCertificates(folder / "certs") if token_ports or encrypted else None
+        self._keys = LocalKeys(folder / "keys") if encrypted else None
         super().__init__(
             folder,
             node_ids=node_ids,
-            flags=flags,
+            flags=flags if self._keys is None else (*self._keys.flags, *flags),
             node_flags=None if certificates is None else {node_id: certificates.flags(node_id) for node_id in node_ids},
             tls=None if certificates is None else certificates.admin,
             token_ports=token_ports,
@@ -107,6 +110,8 @@ class LocalCluster(MachineFaults, LinkFaults):
         try:
             if self._certificates is not None:
                 await self._certificates.make(self.node_ids)
+            if self._keys is not None:
+                await self._keys.make()
             await super().__aenter__()
         except BaseException:
             self._remove_folder()
@@ -133,7 +138,7 @@ class LocalCluster(MachineFaults, LinkFaults):
 
     @property
     def ca_file(self) -> Path | None:
-        """The CA of the nodes, for `TLS(ca=...)`; None without `token_ports`."""
+        """The CA of the nodes, for `TLS(ca=...)`; None without `token_ports` and `encrypted`."""
         return None if self._certificates is None else self._certificates.ca
 
     async def new_token(self, name: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import os
 from collections.abc import Callable
@@ -16,20 +17,18 @@ import uvloop
 from tallystick_node.cli import logs
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.grpc_log import log_grpc_messages
+from tallystick_node.cli.keys.options import master_key
+from tallystick_node.cli.keys.options import storage_exit_code as storage_exit_code
+from tallystick_node.config.key_settings import key_variables
 from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS
 from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.values import ConfigError, NodeConfig
 from tallystick_node.config.variable_checks import TEST_MACHINE, unknown_names
-from tallystick_node.storage.errors import (
-    BackupDamagedError,
-    DatabaseDamagedError,
-    DataFolderInUseError,
-    DiskFailedError,
-    IdentityDamagedError,
-    JournalDamagedError,
-    StorageError,
-)
+from tallystick_node.storage.encryption.errors import KeyUnavailableError
+from tallystick_node.storage.encryption.node_keys import MasterKeys
+from tallystick_node.storage.encryption.recovery_key import read_public_half
+from tallystick_node.storage.errors import StorageError
 from tallystick_node.system import ParentExitedError, exit_with_parent, harden_process
 
 log = logging.getLogger(__name__)
@@ -79,7 +78,8 @@ def serve(config_file: Path | None, exit_with_parent: int | None, **flags: objec
         check_tls_files(config.tls)
         log_grpc_messages()
     logs.set_up(config.log_level, config.log_format)
-    if unknown := unknown_names(os.environ):
+    of_keys = key_variables(config.encryption_key, config.encryption_old_key)
+    if unknown := [name for name in unknown_names(os.environ) if name not in of_keys]:
         extra = {"event": "unknown_variables", "variables": unknown[:_VARIABLES_NAMED]}
         log.warning("ignored unknown environment variables", extra=extra)
     with _tracing(config):
@@ -105,17 +105,23 @@ def _run(config: NodeConfig) -> None:
         from tallystick_node.cli.fault_host import FaultHost
 
         host = FaultHost(Path(folder), config.data_folder)
+    keys = None if config.encryption_key is None else functools.partial(_master_keys, config, config.encryption_key)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(serving.serve(config, host=host))
+            runner.run(serving.serve(config, host=host, master_keys=keys))
     except StorageError as error:
         raise CliError(str(error), storage_exit_code(error)) from error
 
 
-def storage_exit_code(error: StorageError) -> ExitCode:
-    if isinstance(error, (JournalDamagedError, IdentityDamagedError, DatabaseDamagedError, BackupDamagedError)):
-        return ExitCode.CORRUPT
-    return ExitCode.UNAVAILABLE if isinstance(error, (DataFolderInUseError, DiskFailedError)) else ExitCode.REFUSED
+def _master_keys(config: NodeConfig, location: str) -> MasterKeys:
+    """Open the keys of the settings."""
+    try:
+        recovery = None if config.recovery_key is None else read_public_half(config.recovery_key)
+    except KeyUnavailableError as error:
+        raise ConfigError("recovery_key", str(error)) from error
+    master = master_key("encryption_key", location)
+    old = None if config.encryption_old_key is None else master_key("encryption_old_key", config.encryption_old_key)
+    return MasterKeys(master, recovery, old)
 
 
 def _die_with(parent_pid: int) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tallystick_node.config import settings
+from tallystick_node.config.key_settings import check_encryption, key_variables
 from tallystick_node.config.parsers import OFF, read_endpoint, split_address
 from tallystick_node.config.settings import SETTINGS, Setting
 from tallystick_node.config.text_files import decode_text
@@ -35,8 +36,9 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
     Raises:
         ConfigError: a value is missing, invalid, unknown, or conflicts with another.
     """
-    check_names(environment)
     values = _Values(flags, without_quotes(environment), {} if file is None else _read_file(file))
+    key, old_key = values.given(settings.ENCRYPTION_KEY), values.given(settings.ENCRYPTION_OLD_KEY)
+    check_names(environment, key_variables(key, old_key))
     node_id = values.required(settings.NODE_ID)
     client_address = values.required(settings.CLIENT_ADDRESS)
     peer_address = values.required(settings.PEER_ADDRESS)
@@ -74,6 +76,9 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
         audit_folder=values.given(settings.AUDIT_FOLDER),
         audit_kept_bytes=values.required(settings.AUDIT_KEPT_BYTES),
         harden_process=values.required(settings.HARDEN_PROCESS),
+        encryption_key=key,
+        encryption_old_key=old_key,
+        recovery_key=values.given(settings.RECOVERY_KEY),
         election_timeout_min_s=values.required(settings.ELECTION_TIMEOUT_MIN_S),
         election_timeout_max_s=values.required(settings.ELECTION_TIMEOUT_MAX_S),
         heartbeat_s=values.required(settings.HEARTBEAT_S),
@@ -90,6 +95,7 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
     )
     _check(config)
     _check_tokens(config)
+    check_encryption(config)
     return config
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
+from tallystick_node.config.key_settings import read_key_location, read_key_path
 from tallystick_node.config.parsers import (
     choice,
     integer,
@@ -127,6 +128,13 @@ AUDIT_KEPT_BYTES = Setting("audit_kept_bytes", integer(1 << 20, 1 << 50), _C.aud
                            "Maximum size of the audit log. The oldest files are deleted.", "BYTES")
 HARDEN_PROCESS = Setting("harden_process", read_flag, _C.harden_process,
                          "Write no core files, and keep other processes of the same user out of the node's memory.")
+ENCRYPTION_KEY = Setting("encryption_key", read_key_location, None,
+                         "Master key that encrypts the data folder: file:PATH, env:NAME, aws-kms:..., vault:... or "
+                         "pkcs11:... Off by default.", "SOURCE")
+ENCRYPTION_OLD_KEY = Setting("encryption_old_key", read_key_location, None,
+                             "Former master key, for the start that changes it.", "SOURCE")
+RECOVERY_KEY = Setting("recovery_key", read_key_path, None,
+                       "PEM file of the public recovery key. Required with encryption_key.", "FILE")
 ELECTION_TIMEOUT_MIN_S = Setting("election_timeout_min_s", seconds(0.05, 60), _C.election_timeout_min_s,
                                  "Minimum election timeout.", "SECONDS")
 ELECTION_TIMEOUT_MAX_S = Setting("election_timeout_max_s", seconds(0.1, 120), _C.election_timeout_max_s,
@@ -165,7 +173,7 @@ SETTINGS: Final[tuple[AnySetting, ...]] = (
     AUTO_JOIN, CONTEXTS, HTTP_ADDRESS, HEALTH_ADDRESS, WEB_ORIGINS,
     TLS_CA, TLS_CERT, TLS_KEY, TLS_PEER_CA, TLS_PEER_CERT, TLS_PEER_KEY, INSECURE,
     ACCESS_ADMINS, TOKEN_ADDRESS, JWT_ISSUER, JWT_AUDIENCE, JWT_GROUPS_CLAIM, JWT_KEYS,
-    AUDIT, AUDIT_FOLDER, AUDIT_KEPT_BYTES, HARDEN_PROCESS,
+    AUDIT, AUDIT_FOLDER, AUDIT_KEPT_BYTES, HARDEN_PROCESS, ENCRYPTION_KEY, ENCRYPTION_OLD_KEY, RECOVERY_KEY,
     ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
     DISK_RESERVE_BYTES, WATCH_HISTORY_EVENTS, MAX_CONCURRENT_CALLS, PAYLOAD_GRACE_S,
     ARCHIVES, RETENTION_EVERY_S, LOG_LEVEL, LOG_FORMAT, OTLP_ENDPOINT,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -108,6 +108,9 @@ class NodeConfig:
     audit_folder: Path | None = None
     audit_kept_bytes: int = 4 << 30
     harden_process: bool = False
+    encryption_key: str | None = field(default=None, repr=False)
+    encryption_old_key: str | None = field(default=None, repr=False)
+    recovery_key: Path | None = None
     election_timeout_min_s: float = 0.5
     election_timeout_max_s: float = 1.0
     heartbeat_s: float = 0.1

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from tallystick_node.config.settings import ENVIRONMENT_PREFIX, SETTINGS
@@ -23,7 +23,7 @@ _ALIKE: Final = 0.8
 
 _OF_CLIENTS: Final = frozenset(
     ("ACTOR", "COMMAND", "COMPLETE", "CONFIG", "ENDPOINTS", "NAMESPACE", "TIMEOUT", "TOKEN_FILE", "TRANSPORT")
-)
+) | {"RECOVERY_PASSPHRASE", "STORE_KEY", "STORE_OLD_KEY", "STORE_RECOVERY_KEY"}
 """Variables of the command line and of examples."""
 
 _OF_KUBERNETES: Final = re.compile(
@@ -43,15 +43,17 @@ def without_quotes(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: _unquoted(name, value) for name, value in environment.items() if _is_ours(name)}
 
 
-def check_names(environment: Mapping[str, str]) -> None:
+def check_names(environment: Mapping[str, str], of_keys: Collection[str] = ()) -> None:
     """Raise an error for variables that look like a misspelled setting, which the node would otherwise ignore.
+
+    `of_keys` are the variables that contain master keys, which may have any name.
 
     Raises:
         ConfigError: names the variable and the intended one.
     """
     for name in _unknown(environment):
         setting = _almost(name[len(ENVIRONMENT_PREFIX) :])
-        if setting is not None:
+        if setting is not None and name not in of_keys:
             raise ConfigError(name, f"is not a setting; did you mean {setting}? Rename the variable, or remove it")
 
 

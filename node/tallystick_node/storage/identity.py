@@ -1,11 +1,12 @@
 """Identity and lock of a data folder.
 
-    identity.json   format, cluster_id, node_id, created, data_id, incarnation
+    identity.json   format, cluster_id, node_id, created, data_id, incarnation; in format 2 keyring_id, converting
     LOCK            locked with flock while a process uses the folder; contains its pid
 
 - The first start binds a folder to one cluster and one node permanently. A copy of the folder has the same `data_id`.
 - `incarnation` is on disk before it is used, so no two runs on a folder have the same.
 - A folder with data but without an identity is refused, because its owner is unknown.
+- Only an encrypted folder has format 2, so that older versions refuse it instead of taking its files for damaged.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from tallystick_node.storage.quarantine import check_not_quarantined
 from tallystick_node.storage.replaced_folder import is_of_audit, is_of_replacement
 
 FORMAT_VERSION: Final = 1
+ENCRYPTED_FORMAT_VERSION: Final = 2
 IDENTITY_NAME: Final = "identity.json"
 LOCK_NAME: Final = "LOCK"
 FOLDER_NODE_ID: Final = "local"
@@ -44,15 +46,21 @@ _MAX_LOCK_BYTES: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class _Stored:
-    """Content of identity.json, in the order of the file."""
+class StoredIdentity:
+    """Content of identity.json, in the order of the file.
 
-    format: int
+    Attributes:
+        keyring_id: empty for a plain folder.
+        converting: some files may be plain, although the folder has a keyring.
+    """
+
     cluster_id: str
     node_id: str
     created: str
     data_id: str
     incarnation: int
+    keyring_id: str = ""
+    converting: bool = False
 
 
 class Identity:
@@ -66,7 +74,7 @@ class Identity:
         incarnation: number of times that the folder was opened.
     """
 
-    def __init__(self, stored: _Stored, lock_fd: int) -> None:
+    def __init__(self, stored: StoredIdentity, lock_fd: int) -> None:
         self.cluster_id: str = stored.cluster_id
         self.node_id: str = stored.node_id
         self.created: str = stored.created
@@ -126,6 +134,19 @@ def stored_cluster_id(folder: Path) -> str | None:
     return stored.cluster_id if stored is not None else None
 
 
+def read_identity(folder: Path) -> StoredIdentity | None:
+    """Return the content of identity.json, or None for a new folder. Takes no lock. Raises as `stored_cluster_id`."""
+    return _read(folder / IDENTITY_NAME)
+
+
+def set_keyring(folder: Path, keyring_id: str, *, converting: bool = False) -> None:
+    """Name the keyring in the identity of a locked folder; an empty id makes it that of a plain folder."""
+    stored = read_identity(folder)
+    if stored is None:
+        raise WrongDataFolderError(f"{folder} has no {IDENTITY_NAME}: it is not the data folder of a node")
+    _write(RealFiles(), folder, replace(stored, keyring_id=keyring_id, converting=converting))
+
+
 def _lock(folder: Path) -> int:
     path = folder / LOCK_NAME
     fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -155,7 +176,7 @@ def _check_empty(files: RealFiles, folder: Path) -> None:
         )
 
 
-def _check_owner(folder: Path, stored: _Stored, cluster_id: str, node_id: str) -> None:
+def _check_owner(folder: Path, stored: StoredIdentity, cluster_id: str, node_id: str) -> None:
     if (stored.cluster_id, stored.node_id) != (cluster_id, node_id):
         raise WrongDataFolderError(
             f"{folder} belongs to node {stored.node_id!r} of cluster {stored.cluster_id!r}, but this is "
@@ -164,12 +185,12 @@ def _check_owner(folder: Path, stored: _Stored, cluster_id: str, node_id: str) -
         )
 
 
-def _new(cluster_id: str, node_id: str) -> _Stored:
+def _new(cluster_id: str, node_id: str) -> StoredIdentity:
     created = datetime.now(UTC).isoformat(timespec="seconds")
-    return _Stored(FORMAT_VERSION, cluster_id, node_id, created, secrets.token_hex(16), 0)
+    return StoredIdentity(cluster_id, node_id, created, secrets.token_hex(16), 0)
 
 
-def _read(path: Path) -> _Stored | None:
+def _read(path: Path) -> StoredIdentity | None:
     try:
         found: object = json.loads(path.read_bytes())
     except FileNotFoundError:
@@ -178,9 +199,10 @@ def _read(path: Path) -> _Stored | None:
         raise IdentityDamagedError(f"{path} is not JSON: {error}") from error
     if not isinstance(found, dict):
         raise IdentityDamagedError(f"{path} does not contain an object")
-    if found.get("format") != FORMAT_VERSION:
+    if found.get("format") not in (FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION):
         raise UnknownFormatError(
-            f"{path} has format {found.get('format')!r}, but this version reads only {FORMAT_VERSION}"
+            f"{path} has format {found.get('format')!r}, but this version reads only {FORMAT_VERSION} and "
+            f"{ENCRYPTED_FORMAT_VERSION}"
         )
 
     def text(name: str) -> str:
@@ -192,11 +214,17 @@ def _read(path: Path) -> _Stored | None:
     incarnation: object = found.get("incarnation")
     if not isinstance(incarnation, int) or incarnation < 1:
         raise IdentityDamagedError(f"{path} has no incarnation")
-    return _Stored(FORMAT_VERSION, text("cluster_id"), text("node_id"), text("created"), text("data_id"), incarnation)
+    stored = StoredIdentity(text("cluster_id"), text("node_id"), text("created"), text("data_id"), incarnation)
+    if found["format"] == FORMAT_VERSION:
+        return stored
+    return replace(stored, keyring_id=text("keyring_id"), converting=found.get("converting") is not False)
 
 
-def _write(files: RealFiles, folder: Path, stored: _Stored) -> None:
-    write_whole(files, folder / IDENTITY_NAME, json.dumps(asdict(stored), indent=2).encode() + b"\n")
+def _write(files: RealFiles, folder: Path, stored: StoredIdentity) -> None:
+    content = {"format": ENCRYPTED_FORMAT_VERSION if stored.keyring_id else FORMAT_VERSION, **asdict(stored)}
+    if not stored.keyring_id:
+        del content["keyring_id"], content["converting"]
+    write_whole(files, folder / IDENTITY_NAME, json.dumps(content, indent=2).encode() + b"\n")
 
 
 @contextlib.contextmanager
@@ -214,6 +242,6 @@ def lock_folder(folder: Path) -> Iterator[None]:
         os.close(lock_fd)
 
 
-def bind_folder(folder: Path, *, cluster_id: str, node_id: str) -> None:
+def bind_folder(folder: Path, *, cluster_id: str, node_id: str, keyring_id: str = "") -> None:
     """Write a new identity, with a new `data_id`, for a folder that has data and is locked with `lock_folder`."""
-    _write(RealFiles(), folder, replace(_new(cluster_id, node_id), incarnation=1))
+    _write(RealFiles(), folder, replace(_new(cluster_id, node_id), incarnation=1, keyring_id=keyring_id))

@@ -15,7 +15,12 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias
 
 from tallystick._keys import KEY_BYTES, derive
-from tallystick_node.storage.encryption.errors import KeyringMissingError, KeyUnavailableError, WrongKeyError
+from tallystick_node.storage.encryption.errors import (
+    KeyringMissingError,
+    KeyUnavailableError,
+    NoKeyError,
+    WrongKeyError,
+)
 from tallystick_node.storage.encryption.master_keys import MasterKey
 
 ID_BYTES: Final = 8
@@ -68,7 +73,7 @@ class WrappedKey:
         """
         needed = " or ".join(self.wrapped)
         if not masters:
-            raise KeyUnavailableError(f"{where} is encrypted, but no key is given: it needs {needed}")
+            raise NoKeyError(f"{where} is encrypted, but no key is given: it needs {needed}")
         unavailable: KeyUnavailableError | None = None
         for master in masters:
             # A service may know one key by several names, so the kind decides and not the name.

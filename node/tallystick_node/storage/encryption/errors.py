@@ -19,3 +19,7 @@ class KeyUnavailableError(KeysError):
 
 class KeyringMissingError(KeysError):
     """The folder is encrypted, but its keyring is missing, unreadable, or belongs to other files."""
+
+
+class NoKeyError(KeyUnavailableError):
+    """A key is needed, and no setting or option names one."""

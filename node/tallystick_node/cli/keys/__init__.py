@@ -1,0 +1,19 @@
+"""`tallystick keys`: make keys, and change or inspect the encryption of a stopped node's folder."""
+
+from __future__ import annotations
+
+import click
+
+from tallystick_node.cli.errors import Group
+from tallystick_node.cli.keys.new import new
+
+
+@click.group(cls=Group)
+def keys() -> None:
+    """Make keys for encryption at rest, and manage encrypted folders.
+
+    Start with `tallystick keys new`. The commands for a data folder need its node stopped, except `show`.
+    """
+
+
+keys.add_command(new)

@@ -1,0 +1,108 @@
+"""Options for commands that open encrypted files, and the exit codes of storage errors."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from tallystick._pem import is_encrypted, read_pem
+from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.config.key_settings import read_key_location, read_key_path
+from tallystick_node.config.values import ConfigError
+from tallystick_node.storage import errors
+from tallystick_node.storage.encryption.errors import KeyUnavailableError, NoKeyError
+from tallystick_node.storage.encryption.master_keys import MasterKey, open_master_key, read_key_file
+from tallystick_node.storage.encryption.recovery_key import RecoveryKey, read_private_half, read_public_half
+
+PASSPHRASE_VARIABLE: Final = "TALLYSTICK_RECOVERY_PASSPHRASE"  # noqa: S105 - its name
+
+_DAMAGE: Final = (
+    errors.JournalDamagedError,
+    errors.IdentityDamagedError,
+    errors.DatabaseDamagedError,
+    errors.BackupDamagedError,
+)
+
+
+def storage_exit_code(error: errors.StorageError) -> ExitCode:
+    """Return the exit code for an error of a data folder or a key."""
+    if isinstance(error, _DAMAGE):
+        return ExitCode.CORRUPT
+    if isinstance(error, NoKeyError):
+        return ExitCode.USAGE
+    may_pass = (errors.DataFolderInUseError, errors.DiskFailedError, KeyUnavailableError)
+    return ExitCode.UNAVAILABLE if isinstance(error, may_pass) else ExitCode.REFUSED
+
+
+@contextlib.contextmanager
+def storage_failures() -> Iterator[None]:
+    """Raise a `StorageError` of the block as `CliError`."""
+    try:
+        yield
+    except errors.StorageError as error:
+        raise CliError(str(error), storage_exit_code(error)) from error
+
+
+def master_key(name: str, location: str) -> MasterKey:
+    """Open the master key of a setting or option. Raises `ConfigError` with its name, or `KeyUnavailableError`."""
+    try:
+        return open_master_key(read_key_location(location))
+    except ValueError as error:
+        raise ConfigError(name, str(error)) from None
+
+
+def recovery_key(path: str) -> RecoveryKey:
+    """Open either half of the recovery key, and ask for a passphrase that it has. Raises as `master_key`."""
+    try:
+        file = read_key_path(path)
+    except ValueError as error:
+        raise ConfigError("--recovery-key", str(error)) from None
+    pem = read_pem(read_key_file(file))
+    if b"PRIVATE KEY" not in pem:
+        return read_public_half(file)
+    passphrase = os.environ.get(PASSPHRASE_VARIABLE, "")
+    if is_encrypted(pem) and not passphrase and sys.stdin.isatty():
+        passphrase = click.prompt(f"Passphrase of {file}", hide_input=True, err=True)
+    return read_private_half(file, passphrase.encode() or None)
+
+
+encryption_key_option: Final = click.option(
+    "--encryption-key",
+    metavar="SOURCE",
+    envvar="TALLYSTICK_ENCRYPTION_KEY",
+    help="Master key of encrypted data, as in the node's settings, such as file:/etc/tallystick/master.key.",
+)
+
+
+def key_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--encryption-key` and `--recovery-key`. The command gets `masters`: a list of the given keys, in this order.
+
+    The recovery key may be either half: the public one wraps new data keys, the private one also opens data.
+    """
+
+    @encryption_key_option
+    @click.option(
+        "--recovery-key",
+        "recovery_file",
+        metavar="FILE",
+        envvar="TALLYSTICK_RECOVERY_KEY",
+        help="Recovery key. Its private half opens encrypted data without the master key.",
+    )
+    @functools.wraps(command)
+    def with_keys(*arguments: Any, encryption_key: str | None, recovery_file: str | None, **options: Any) -> None:
+        with storage_failures():
+            masters = [master_key("--encryption-key", encryption_key)] if encryption_key else []
+            masters += [recovery_key(recovery_file)] if recovery_file else []
+            command(*arguments, masters=masters, **options)
+
+    return with_keys
+
+
+folder_argument: Final = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
