@@ -36,6 +36,7 @@ class FaultHost(RealHost):
     """`RealHost` with the faults that are named in `folder`. Raises `ConfigError` if the kit did not prepare that."""
 
     def __init__(self, folder: Path, data_folder: Path) -> None:
+        super().__init__()
         self._path = folder / "faults.json"
         self._known = _Faults()
         self.files = _Files(data_folder / "journal", folder / "synced", lambda: self._faults().journal_max_bytes)

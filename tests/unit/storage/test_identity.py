@@ -108,6 +108,6 @@ def test_a_damaged_identity_is_refused(tmp_path: Path, text: str) -> None:
 
 
 def test_a_newer_identity_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "identity.json").write_text('{"format": 2}')
-    with pytest.raises(UnknownFormatError, match="format 2"):
+    (tmp_path / "identity.json").write_text('{"format": 3}')
+    with pytest.raises(UnknownFormatError, match="format 3"):
         open_identity(tmp_path, cluster_id="c1", node_id="n1")
