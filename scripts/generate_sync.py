@@ -37,6 +37,7 @@ CLASSES: Final = (
     ("payloads/payloads", "Payloads"),
     ("_members", "Members"),
     ("access", "Access"),
+    ("secrets/client_secrets", "Secrets"),
     ("agents/append_stream", "AppendStream"),
     ("agents/append_stream", "PendingAppend"),
     ("leases/lease", "Lease"),
@@ -77,6 +78,7 @@ BASES: Final = (
     ("contexts/views/root", "View"),
     ("contexts/client_methods", "ContextMethods"),
     ("_event_methods", "EventMethods"),
+    ("_question_methods", "QuestionMethods"),
 )
 """What is inherited from them is handed on too; each comes after its own base."""
 COLLECTIONS: Final = frozenset({"Mapping", "MutableMapping", "MutableSequence", "MutableSet"})

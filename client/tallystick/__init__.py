@@ -42,7 +42,7 @@ from tallystick.errors import (
 )
 
 if TYPE_CHECKING:
-    from tallystick import contexts, history, ops, schemas, steps, sync
+    from tallystick import contexts, history, ops, schemas, secrets, steps, sync
     from tallystick._client import Client, connect
     from tallystick._members import Members
     from tallystick._model.causality import (
@@ -95,6 +95,7 @@ if TYPE_CHECKING:
     )
     from tallystick._model.names import quote, unquote
     from tallystick._model.schemas import Schema
+    from tallystick._model.secret import Secret
     from tallystick._model.status import (
         ContextsStatus,
         EndpointStatus,
@@ -137,7 +138,7 @@ if TYPE_CHECKING:
     from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
 
 # Imported on first use, so that programs that need only the errors, such as the node, do not load gRPC.
-_SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "steps", "sync"})
+_SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "secrets", "steps", "sync"})
 _NAMES: Final = {
     "_client": ("Client", "connect"),
     "_members": ("Members",),
@@ -192,6 +193,7 @@ _NAMES: Final = {
         "ObservedLog",
     ),
     "_model.schemas": ("Schema",),
+    "_model.secret": ("Secret",),
     "_model.status": (
         "ContextsStatus",
         "EndpointStatus",
@@ -345,6 +347,7 @@ __all__ = [
     "Schema",
     "SchemaEvent",
     "Schemas",
+    "Secret",
     "SeqRange",
     "Snapshot",
     "StaleOwner",
@@ -372,6 +375,7 @@ __all__ = [
     "pointer",
     "quote",
     "schemas",
+    "secrets",
     "split_pointer",
     "step",
     "steps",

@@ -8,17 +8,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self
 
+from tallystick import _connect_options as options
 from tallystick._agent_list import list_agents, list_leases, list_namespaces
-from tallystick._connect_options import addresses_of, endpoints_of, token_of, traced_calls, trackers
 from tallystick._event_methods import EventMethods
 from tallystick._folder.files import folder_from
 from tallystick._members import Members
 from tallystick._model.events import ForkedEvent
-from tallystick._model.json import JSONLike, check_text
+from tallystick._model.json import check_text
 from tallystick._model.listings import AgentInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
+from tallystick._question_methods import QuestionMethods
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
 from tallystick._rpc.environment import Environment, SystemEnvironment
@@ -32,15 +33,15 @@ from tallystick.branches import fork_team
 from tallystick.contexts.client_methods import ContextMethods
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import NotFound, Reason
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
-from tallystick.runs.question import Question
 from tallystick.runs.questions import Questions
 from tallystick.schemas.known_schemas import KnownSchemas, SchemaKnowledge
 from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import SchemaVersionCache
+from tallystick.secrets.client_secrets import Secrets
+from tallystick.secrets.sources import SecretSource
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import TeamTransaction
 from tallystick.v1 import branch_pb2
@@ -64,6 +65,9 @@ def connect(
     schemas: Iterable[SchemaKnowledge] = (),
     observe: bool | Literal["task"] = True,
     tracing: bool = False,
+    store_key: str | bytes | None = None,
+    secrets: Iterable[SecretSource] = (),
+    redact: bool = False,
 ) -> Client:
     """Create a client of one namespace. It connects with its first call.
 
@@ -88,6 +92,9 @@ def connect(
         observe: record in each mutation which logs and contexts this client has read. `"task"`: those that the current
             task has read, or the current thread with `tallystick.sync`, for requests that share a client.
         tracing: give calls within an OpenTelemetry span their own spans, which nodes continue. Needs the extra `otel`.
+        store_key: encrypts outboxes, local copies of contexts and a store in a folder: 32 bytes, also in Base64 or hex.
+        secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
+        redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
 
     Raises:
         Invalid: an endpoint is not a valid address, the timeout is not above 0, or the upcasters have a gap.
@@ -97,7 +104,7 @@ def connect(
         namespace = namespace or os.environ.get("TALLYSTICK_NAMESPACE")
     folder = folder_from(endpoints)
     return Client(
-        addresses_of(endpoints) if folder is None else [str(folder)],
+        options.addresses_of(endpoints) if folder is None else [str(folder)],
         namespace=DEFAULT_NAMESPACE if namespace is None else namespace,
         tls=tls,
         token=token,
@@ -110,10 +117,13 @@ def connect(
         observe=observe,
         folder=folder,
         tracing=tracing,
+        store_key=store_key,
+        secrets=secrets,
+        redact=redact,
     )
 
 
-class Client(ContextMethods, EventMethods):
+class Client(ContextMethods, EventMethods, QuestionMethods):
     """Client of one namespace of a cluster. Created by `connect`; use it with `async with`, or call `close`."""
 
     def __init__(
@@ -133,16 +143,23 @@ class Client(ContextMethods, EventMethods):
         folder: Path | None = None,
         tracing: bool = False,
         token: str | Path | Callable[[], str] | None = None,
+        store_key: str | bytes | None = None,
+        secrets: Iterable[SecretSource] = (),
+        redact: bool = False,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
-        bearer = token_of(token, tls, folder)
+        bearer = options.token_of(token, tls, folder)
+        key, entries = options.store_key_of(store_key), options.secret_entries(secrets)
         machine = outside or SystemEnvironment()
-        pool = endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned)
+        pool = options.endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned)
         versions = SchemaVersionCache(KnownSchemas(schemas))
-        calls = traced_calls() if tracing else Calls
+        calls = options.traced_calls() if tracing else Calls
+        observing = options.trackers(observe)
         self._calls = calls(
-            pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=trackers(observe), token=bearer
+            pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=observing, token=bearer
         )
+        self._calls.store_key, self._calls.guard = key, options.guard_of(entries, self._calls, redact=redact)
+        self._secrets = Secrets(self._calls, entries)
         self._calls.renewals = Renewals(self._calls)
         if folder is not None:
             from tallystick._folder.holders import HolderLocks
@@ -224,6 +241,11 @@ class Client(ContextMethods, EventMethods):
         """Values of any size, stored once as bytes and referenced from agents' states."""
         return self._payloads
 
+    @property
+    def secrets(self) -> Secrets:
+        """References to secrets: resolve them from the sources that `connect` was given."""
+        return self._secrets
+
     def agent(self, name: str, *, branch: str = MAIN) -> Agent:
         """Return the agent of this name on a branch. It need not exist; nothing is sent."""
         return Agent(
@@ -234,54 +256,6 @@ class Client(ContextMethods, EventMethods):
             consistency=self._consistency,
             branch=branch,
         )
-
-    def questions(
-        self, *, agent: str | None = None, follow: bool = False, timeout_s: float | None = None
-    ) -> AsyncGenerator[Question, None]:
-        """Yield the open questions of agents to people (`Agent.ask`), oldest first.
-
-        Args:
-            agent: only those of this agent.
-            follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
-                once more.
-            timeout_s: limits each call to the nodes.
-        """
-        return self._questions.follow(agent, timeout_s) if follow else self._questions.open(agent, timeout_s)
-
-    async def answer(
-        self,
-        id: str,  # noqa: A002 - as LangGraph, MCP and others call it
-        value: JSONLike,
-        *,
-        agent: str | None = None,
-        timeout_s: float | None = None,
-    ) -> None:
-        """Answer an open question. Each is answered once.
-
-        Example:
-            async for question in client.questions():
-                await client.answer(question.id, input(question.value) == "yes")
-
-        Args:
-            id: `Question.id`.
-            value: `True` or `False`, or JSON that fits `Question.response_schema`.
-            agent: the agent that asks; needed if several use this id.
-
-        Raises:
-            NotFound: there is no such question, or it has ended.
-            Conflict: `QUESTION_ANSWERED`, it was already answered.
-            Invalid: the answer does not fit the question.
-        """
-        await self._questions.answer(id, value, agent, timeout_s)
-
-    async def withdraw(self, id: str, *, agent: str) -> None:  # noqa: A002
-        """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
-
-        Raises:
-            NotFound: there is no such question.
-        """
-        if not await self._questions.withdraw(agent, question_id=id):
-            raise NotFound(f"agent {agent!r} has no question with the id {id!r}", reason=Reason.QUESTION_NOT_FOUND)
 
     async def fork_team(
         self,
@@ -438,5 +412,7 @@ class Client(ContextMethods, EventMethods):
         await self._calls.background.close()
         self._calls.closed = True
         await self._calls.endpoints.close()
+        if self._calls.guard is not None:
+            self._calls.guard.resolver.close()
         if self._calls.holders is not None:
             self._calls.holders.close()

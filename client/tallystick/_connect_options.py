@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -14,6 +14,8 @@ from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.errors import Invalid
+from tallystick.secrets.guard import Guard
+from tallystick.secrets.sources import SecretSource
 
 
 def traced_calls() -> type[Calls]:
@@ -41,6 +43,34 @@ def token_of(source: TokenLike | None, tls: TLS | None, folder: Path | None) -> 
     if tls is None:
         raise Invalid('a token is sent only over TLS: add tls=TLS(ca="ca.pem")', metadata={"field": "token"})
     return Token(source)
+
+
+def store_key_of(given: str | bytes | None) -> bytes | None:
+    """Return the key of the client's own files. Raises `Invalid` if it is not a key."""
+    if given is None:
+        return None
+    from tallystick._keys import parse_key
+
+    try:
+        return parse_key(given)
+    except ValueError as error:
+        raise Invalid(f"store_key: {error}", metadata={"field": "store_key"}) from None
+
+
+def secret_entries(given: Iterable[SecretSource]) -> tuple[SecretSource, ...]:
+    """Return the entries of `secrets=`. Raises `Invalid` for anything else, without showing it."""
+    entries = tuple(given) if isinstance(given, Iterable) else (None,)
+    if not all(isinstance(each, SecretSource) for each in entries):
+        raise Invalid('secrets is a list of sources, such as [Env("CRM_*")]', metadata={"field": "secrets"})
+    return entries
+
+
+def guard_of(entries: Sequence[object], calls: Calls, *, redact: bool) -> Guard | None:
+    """Return the guard of a client; None if it has nothing to redact."""
+    sources = [each for each in entries if isinstance(each, SecretSource)]
+    if not (sources or redact):
+        return None
+    return Guard(sources, kinds=redact, clock=calls.outside.clock, timeout_s=calls.timeout_s)
 
 
 def endpoints_of(

@@ -107,6 +107,9 @@ class Reason(enum.StrEnum):
     FOLDER_REFUSED = "FOLDER_REFUSED"
     NODE_NOT_STARTED = "NODE_NOT_STARTED"
     FORKED = "FORKED"
+    SECRET_NOT_ALLOWED = "SECRET_NOT_ALLOWED"  # noqa: S105
+    SECRET_NOT_FOUND = "SECRET_NOT_FOUND"  # noqa: S105
+    SECRET_UNAVAILABLE = "SECRET_UNAVAILABLE"  # noqa: S105
     NO_LEADER = "NO_LEADER"
     BEHIND = "BEHIND"
     MEMBER_CHANGE_PENDING = "MEMBER_CHANGE_PENDING"
@@ -511,6 +514,15 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         Refused,
         StatusCode.FAILED_PRECONDITION,
         "Start the process with the method `spawn`, or fork it before the first call of a client.",
+    ),
+    Reason.SECRET_NOT_ALLOWED: ErrorRule(
+        Denied,
+        StatusCode.PERMISSION_DENIED,
+        "If the program should read this secret, allow it in `connect(secrets=...)` and in the service that keeps it.",
+    ),
+    Reason.SECRET_NOT_FOUND: ErrorRule(NotFound, StatusCode.NOT_FOUND, "Check the reference, or create the secret."),
+    Reason.SECRET_UNAVAILABLE: ErrorRule(
+        Unavailable, StatusCode.UNAVAILABLE, "Retry once the service that keeps the secret answers."
     ),
     Reason.NODE_NOT_STARTED: ErrorRule(
         Unavailable, StatusCode.UNAVAILABLE, "Do as the message says; `node.log` in the folder has more."

@@ -31,7 +31,7 @@ from datetime import datetime
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import Literal, Self, overload
+from typing import Any, Literal, Self, overload
 
 from tallystick import _client
 from tallystick._client import DEFAULT_TIMEOUT_S, STATUS_TIMEOUT_S, Client
@@ -54,6 +54,7 @@ from tallystick._model.log import (
     StateDigest,
 )
 from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subject
+from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
 from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
@@ -68,7 +69,6 @@ from tallystick.contexts.delivery import Ack
 from tallystick.contexts.node_records import BlameLine, Compaction, ContextMeasure, Edit, Overlap, Verified, Version
 from tallystick.contexts.presence import Presence, Present
 from tallystick.contexts.rejected_edits import Refusal
-from tallystick.contexts.resolve_overlaps import Resolver
 from tallystick.contexts.snapshot_reader import At
 from tallystick.contexts.stored_context import StoredContext
 from tallystick.contexts.subscribers import ChangeOrLagged
@@ -103,6 +103,9 @@ from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.schemas.migration_results import Brought, MigrationReport, OnProgress
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot
 from tallystick.schemas.registry import AnyCompatibility, AnySchema, Schemas
+from tallystick.secrets.client_secrets import Secrets
+from tallystick.secrets.resolver import Resolver
+from tallystick.secrets.sources import SecretSource
 from tallystick.steps.change import StepOperations
 from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed
 from tallystick.steps.steps import BegunStep, Steps
@@ -127,6 +130,9 @@ def connect(
     schemas: Iterable[SchemaKnowledge] = (),
     observe: bool | Literal["task"] = True,
     tracing: bool = False,
+    store_key: str | bytes | None = None,
+    secrets: Iterable[SecretSource] = (),
+    redact: bool = False,
 ) -> SyncClient:
     """Create a client of one namespace. It connects with its first call.
 
@@ -151,6 +157,9 @@ def connect(
         observe: record in each mutation which logs and contexts this client has read. `"task"`: those that the current
             task has read, or the current thread with `tallystick.sync`, for requests that share a client.
         tracing: give calls within an OpenTelemetry span their own spans, which nodes continue. Needs the extra `otel`.
+        store_key: encrypts outboxes, local copies of contexts and a store in a folder: 32 bytes, also in Base64 or hex.
+        secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
+        redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
 
     Raises:
         Invalid: an endpoint is not a valid address, the timeout is not above 0, or the upcasters have a gap.
@@ -168,6 +177,9 @@ def connect(
         schemas=schemas,
         observe=observe,
         tracing=tracing,
+        store_key=store_key,
+        secrets=secrets,
+        redact=redact,
     )
     return SyncClient(Portal(), inner)
 
@@ -235,49 +247,14 @@ class SyncClient:
         """Values of any size, stored once as bytes and referenced from agents' states."""
         return SyncPayloads(self._portal, self._inner.payloads)
 
+    @property
+    def secrets(self) -> SyncSecrets:
+        """References to secrets: resolve them from the sources that `connect` was given."""
+        return SyncSecrets(self._portal, self._inner.secrets)
+
     def agent(self, name: str, *, branch: str = MAIN) -> SyncAgent:
         """Return the agent of this name on a branch. It need not exist; nothing is sent."""
         return SyncAgent(self._portal, self._inner.agent(name, branch=branch))
-
-    def questions(
-        self, *, agent: str | None = None, follow: bool = False, timeout_s: float | None = None
-    ) -> SyncIterator[Question]:
-        """Yield the open questions of agents to people (`Agent.ask`), oldest first.
-
-        Args:
-            agent: only those of this agent.
-            follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
-                once more.
-            timeout_s: limits each call to the nodes.
-        """
-        return SyncIterator(self._portal, self._inner.questions(agent=agent, follow=follow, timeout_s=timeout_s))
-
-    def answer(self, id: str, value: JSONLike, *, agent: str | None = None, timeout_s: float | None = None) -> None:
-        """Answer an open question. Each is answered once.
-
-        Example:
-            for question in client.questions():
-                client.answer(question.id, input(question.value) == "yes")
-
-        Args:
-            id: `Question.id`.
-            value: `True` or `False`, or JSON that fits `Question.response_schema`.
-            agent: the agent that asks; needed if several use this id.
-
-        Raises:
-            NotFound: there is no such question, or it has ended.
-            Conflict: `QUESTION_ANSWERED`, it was already answered.
-            Invalid: the answer does not fit the question.
-        """
-        self._portal.run(self._inner.answer(id, value, agent=agent, timeout_s=timeout_s))
-
-    def withdraw(self, id: str, *, agent: str) -> None:
-        """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
-
-        Raises:
-            NotFound: there is no such question.
-        """
-        self._portal.run(self._inner.withdraw(id, agent=agent))
 
     def fork_team(
         self,
@@ -644,6 +621,46 @@ class SyncClient:
             timeout_s: how long to retry without reaching any node; None: without limit.
         """
         return SyncIterator(self._portal, self._inner.watch_changed(observed, timeout_s=timeout_s))
+
+    def questions(
+        self, *, agent: str | None = None, follow: bool = False, timeout_s: float | None = None
+    ) -> SyncIterator[Question]:
+        """Yield the open questions of agents to people (`Agent.ask`), oldest first.
+
+        Args:
+            agent: only those of this agent.
+            follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
+                once more.
+            timeout_s: limits each call to the nodes.
+        """
+        return SyncIterator(self._portal, self._inner.questions(agent=agent, follow=follow, timeout_s=timeout_s))
+
+    def answer(self, id: str, value: JSONLike, *, agent: str | None = None, timeout_s: float | None = None) -> None:
+        """Answer an open question. Each is answered once.
+
+        Example:
+            for question in client.questions():
+                client.answer(question.id, input(question.value) == "yes")
+
+        Args:
+            id: `Question.id`.
+            value: `True` or `False`, or JSON that fits `Question.response_schema`.
+            agent: the agent that asks; needed if several use this id.
+
+        Raises:
+            NotFound: there is no such question, or it has ended.
+            Conflict: `QUESTION_ANSWERED`, it was already answered.
+            Invalid: the answer does not fit the question.
+        """
+        self._portal.run(self._inner.answer(id, value, agent=agent, timeout_s=timeout_s))
+
+    def withdraw(self, id: str, *, agent: str) -> None:
+        """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
+
+        Raises:
+            NotFound: there is no such question.
+        """
+        self._portal.run(self._inner.withdraw(id, agent=agent))
 
 
 class SyncAgent:
@@ -2437,6 +2454,47 @@ class SyncAccess:
         return self._portal.run(self._inner.whoami(timeout_s=timeout_s))
 
 
+class SyncSecrets:
+    """Resolves references to secrets from the sources in `connect(secrets=...)`. Created by `Client.secrets`."""
+
+    def __init__(self, portal: Portal, inner: Secrets) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def resolve(self, value: JSONLike | Secret, *, refresh: bool = False, timeout_s: float | None = None) -> Any:
+        """Return the `Secret` for a reference, or a copy of a value with a `Secret` for each reference in it.
+
+        From then on, this client stores the reference wherever the program writes the secret's value.
+
+        Example:
+            key = client.secrets.resolve({"$secret": "vault:kv/crm#key"})
+            call_crm(key.reveal())
+
+        Args:
+            value: a reference, `{"$secret": "env:KEY"}`; a string with references, `"Bearer {{secret:env:KEY}}"`, which
+                gives one `Secret`; or any JSON value that has such.
+            refresh: ask the sources even for cached values, for example after a service has refused one.
+            timeout_s: time limit for all references together.
+
+        Raises:
+            Denied: `SECRET_NOT_ALLOWED`, no source allows a reference, and none was asked; or the service refused.
+            NotFound: `SECRET_NOT_FOUND`, the source has no such secret.
+            Unavailable: `SECRET_UNAVAILABLE`, the source did not answer in time.
+            Invalid: the value has more than 1,000 different references.
+        """
+        return self._portal.run(self._inner.resolve(value, refresh=refresh, timeout_s=timeout_s))
+
+    def redact(self, value: Any) -> Any:
+        """Return a copy of a text, bytes or a JSON value without the secrets that this client redacts.
+
+        Strings stay strings. Use it for what the client does not redact, such as payloads, contexts and log lines.
+
+        Example:
+            report = client.payloads.put(client.secrets.redact(output))
+        """
+        return self._portal.run(self._inner.redact(value))
+
+
 class SyncAppendStream:
     """A pipeline of appends to one agent's log. Created by `Agent.stream`; use it with `with`.
 
@@ -4223,6 +4281,7 @@ __all__ = [
     "SyncRegisterView",
     "SyncRetention",
     "SyncSchemas",
+    "SyncSecrets",
     "SyncSetView",
     "SyncSteps",
     "SyncStoredContext",

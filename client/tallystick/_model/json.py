@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 import orjson
 
 from tallystick._model.binary import START_UTF8, from_stored, to_stored
+from tallystick._model.secret import Secret
 from tallystick.errors import Corrupt, Invalid, Reason
 
 
@@ -111,10 +112,10 @@ JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | bytes | int | float | bo
 ObjectLike: TypeAlias = Mapping[str, Any]
 """A JSON object. Its values are checked at run time, since a TypedDict fits no narrower type of mapping."""
 
-JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | str | bytes | int | float | bool | None"
+JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | Secret | str | bytes | int | float | bool | None"
 """Values that are accepted as JSON.
 
-These are dicts, lists, tuples, scalars and bytes, but no subclasses of dict or list, and `PayloadRef`.
+These are dicts, lists, tuples, scalars and bytes, but no subclasses of dict or list, `PayloadRef` and `Secret`.
 """
 
 MAX_DEPTH: Final = 200
@@ -235,12 +236,12 @@ def _check(value: JSONLike, depth: int) -> None:
     elif isinstance(value, list | tuple) and kind in (list, tuple):
         for item in value:
             _check(item, depth + 1)
-    elif kind is not PayloadRef:
+    elif kind not in (PayloadRef, Secret):
         raise Invalid(f"not JSON: a value of type {kind.__qualname__}", reason=Reason.INVALID_JSON)
 
 
 def _encode_extra_types(value: object) -> object:
-    if isinstance(value, PayloadRef):
+    if isinstance(value, PayloadRef | Secret):
         return value.to_json()
     if type(value) is bytes:
         return _HAS_BYTES

@@ -9,14 +9,14 @@ The retry policy is in `retry`, the choice of nodes in `endpoints`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import grpc
 
 from tallystick._model.convert import READS
 from tallystick._model.json import check_text
-from tallystick._model.log import Consistency
+from tallystick._model.log import Consistency, Mutation
 from tallystick._rpc.background import Background
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
     from tallystick.leases.renewals import Renewals
     from tallystick.schemas.version_cache import SchemaVersionCache
+    from tallystick.secrets.guard import Guard
 
 _LONGEST_S: Final = 365 * 86400.0
 """Replaces longer timeouts, since gRPC takes an infinite deadline for one that has passed."""
@@ -72,6 +73,8 @@ class Calls:
     Attributes:
         running_steps: held while a step runs, so that a second call of it waits.
         holders: the locks of lease holders, for a store in a folder.
+        guard: redacts secrets; None unless the program asked for that.
+        store_key: the key of the client's own files; None: they are plain.
         contexts_session: the newest known revisions at which contexts were created, deleted or changed in the log.
     """
 
@@ -98,6 +101,8 @@ class Calls:
         self.background = Background()
         self.running_steps = KeyedLocks()
         self.holders: HolderLocks | None = None
+        self.guard: Guard | None = None
+        self.store_key: bytes | None = None
         self.closed = False
         self._loop = ClientLoop()
         self._timeout_s = _positive(timeout_s)
@@ -121,6 +126,11 @@ class Calls:
         self._keys = (self._keys + 1) % 2**32
         return f"{self._keys:08x}{self.outside.new_key()[-24:]}"
 
+    def outgoing(self, agent: str, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
+        """Return mutations as they are sent: with the schema versions of this program, and without secrets."""
+        mutations = self.versions.stamped(agent, mutations)
+        return mutations if self.guard is None else self.guard.mutations(mutations)
+
     async def write(
         self,
         method: Method[RequestT, AnswerT],
@@ -140,6 +150,8 @@ class Calls:
             Unavailable: no attempt was applied.
             Undecided: an attempt may have been applied.
         """
+        if self.guard is not None:
+            self.guard.request(request)
         return await self._unary(method, request, self.retry(timeout_s, key), to_leader=to_leader, writes=True)
 
     async def change(self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry) -> AnswerT:
@@ -188,8 +200,11 @@ class Calls:
 
     def retry(self, timeout_s: float | None, key: str = "") -> Retry:
         """Return the retry state of a call that begins now."""
-        limit_s = self._timeout_s if timeout_s is None else _positive(timeout_s)
-        return Retry(self.outside.clock() + limit_s, self.outside.rng, key)
+        return Retry(self.outside.clock() + self.limit_s(timeout_s), self.outside.rng, key)
+
+    def limit_s(self, timeout_s: float | None) -> float:
+        """Return the time limit of a call. Raises `Invalid` if it is not above 0."""
+        return self._timeout_s if timeout_s is None else _positive(timeout_s)
 
     async def ready(self, endpoint: Endpoint, timeout_s: float) -> None:
         """Wait until a call can be sent to the endpoint.

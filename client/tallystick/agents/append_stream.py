@@ -179,7 +179,7 @@ class AppendStream:
                 chain, expected_seq, self._timeout_s, may_be_decided=idempotency_key is not None
             )
             self._is_ready = True
-        mutations = self._calls.versions.stamped(self._ref.agent, mutations)
+        mutations = self._calls.outgoing(self._ref.agent, mutations)
         request = state_pb2.AppendRequest(
             agent=self._ref,
             idempotency_key=self._calls.key(idempotency_key),

@@ -158,7 +158,7 @@ class LogWriter(LogReader):
             expected_seq = await self._migrator().ready(
                 chain, expected_seq, timeout_s, may_be_decided=idempotency_key is not None
             )
-        mutations = versions.stamped(self.name, mutations)
+        mutations = self._calls.outgoing(self.name, mutations)
         request = state_pb2.AppendRequest(
             agent=self._ref,
             idempotency_key=self._calls.key(idempotency_key) if idempotency_key else self._calls.ascending_key(),

@@ -87,8 +87,8 @@ class LogClient:
         return self._calls.versions.known.of_agent(self.agent.name)
 
     def stamped(self, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
-        """Add the schema versions of this program to mutations, which may be sent by a newer one."""
-        return self._calls.versions.stamped(self.agent.name, mutations)
+        """Add the schema versions of this program to mutations, which may be sent by a newer one, and redact them."""
+        return self._calls.outgoing(self.agent.name, mutations)
 
     def message(self, mutations: Sequence[Mutation], key: str, expected_seq: int) -> bytes:
         """Encode a new attempt.

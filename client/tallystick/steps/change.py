@@ -94,7 +94,7 @@ class ChangeWriter:
         versions, ref = self._writer.calls.versions, self._writer.ref
         mutation = Mutation.of(*operations, schema_version=change.schema_version)
         expected_seq = await self._migrate(mutation, change.expected_seq, timeout_s)
-        message = convert.mutation_message(*versions.stamped(ref.agent, (mutation,)))
+        message = convert.mutation_message(*self._writer.calls.outgoing(ref.agent, (mutation,)))
         request = step_pb2.CompleteStepRequest(
             operations=message.operations,
             schema_version=message.schema_version,

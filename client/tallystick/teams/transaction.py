@@ -133,7 +133,7 @@ class TransactionPart:
             self._expected_seq = await migrator.ready(
                 chain, self._expected_seq, timeout_s, may_be_decided=may_be_decided
             )
-        self._mutations = [*calls.versions.stamped(self._ref.agent, self._mutations)]
+        self._mutations = [*calls.outgoing(self._ref.agent, self._mutations)]
 
     def message(self) -> team_pb2.TransactionPart:
         """Return the message of this part."""

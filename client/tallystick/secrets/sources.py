@@ -1,0 +1,78 @@
+"""The base class of the sources of secrets, and the environment as a source."""
+
+from __future__ import annotations
+
+import abc
+import os
+import re
+from fnmatch import fnmatchcase
+from typing import ClassVar, Final
+
+from tallystick.errors import Invalid, NotFound, Reason
+
+_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_PATTERN: Final = re.compile(r"[A-Za-z0-9_*]+")
+_OWN: Final = "TALLYSTICK_"
+
+
+class SecretSource(abc.ABC):
+    """A place where secrets are kept, with the names that may be read. Subclass it for another service.
+
+    Attributes:
+        scheme: the part of its references before the colon, in lower case.
+        cache_s: how long a fetched value is used.
+    """
+
+    scheme: ClassVar[str]
+    cache_s: float = 0.0
+
+    @abc.abstractmethod
+    def allows(self, name: str) -> bool:
+        """Return whether the part of a reference after the colon may be fetched. A model may have written it."""
+
+    @abc.abstractmethod
+    def fetch(self, name: str, timeout_s: float) -> str:
+        """Return the value for an allowed name. It is called on a thread.
+
+        Raises:
+            NotFound, Denied, Unavailable: with a message that has no secret.
+        """
+
+
+class Env(SecretSource):
+    """Variables of this process's environment, for references such as `env:CRM_KEY`.
+
+    Example:
+        client = tallystick.connect("./agents", secrets=[Env("CRM_*", "SMTP_PASSWORD")])
+
+    Args:
+        allow: names of variables, in which `*` matches any characters. It does not match those that begin with
+            `TALLYSTICK_`, which hold the keys of the store.
+
+    Raises:
+        Invalid: there is no name, or one has other characters than letters, digits, `_` and `*`.
+    """
+
+    scheme = "env"
+
+    def __init__(self, *allow: str) -> None:
+        if not allow or not all(isinstance(each, str) and _PATTERN.fullmatch(each) for each in allow):
+            raise Invalid('name the variables that may be read, as in Env("CRM_*")', metadata={"field": "allow"})
+        self._allow = allow
+
+    def __repr__(self) -> str:
+        return f"Env({', '.join(map(repr, self._allow))})"
+
+    def allows(self, name: str) -> bool:
+        """Return whether the variable is one of the allowed ones."""
+        if not _NAME.fullmatch(name):
+            return False
+        if name.upper().startswith(_OWN):
+            return name in self._allow
+        return any(fnmatchcase(name, each) for each in self._allow)
+
+    def fetch(self, name: str, timeout_s: float) -> str:  # noqa: ARG002 - the signature of all sources
+        """Return the variable's value. Raises `NotFound` if it is not set or empty."""
+        if not (value := os.environ.get(name)):
+            raise NotFound(f"the variable {name} is not set", reason=Reason.SECRET_NOT_FOUND)
+        return value
