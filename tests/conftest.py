@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests import paths
+from tests.encrypted_switch import encrypted_test_databases  # noqa: F401 - a fixture
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

@@ -2,7 +2,7 @@
 
 - A `key` is 32 bytes, followed by the 16 bytes of the file's salt if the caller chooses it. None means a plain file.
 - Never have one file open by both sqlite3 and sqlcipher3 in a process: they release each other's locks.
-- Errors of sqlcipher3 are no `sqlite3.Error`, but have the same `sqlite_errorcode`. A wrong key gives SQLITE_NOTADB.
+- Errors of sqlcipher3 are no `sqlite3.Error`, and `error_code` has their code. A wrong key gives SQLITE_NOTADB.
 """
 
 from __future__ import annotations
@@ -26,6 +26,22 @@ PLAIN_START: Final = b"SQLite format 3\0"
 CONVERTING_SUFFIX: Final = ".converting"
 """Of the new file during a conversion. The next conversion removes one that a crash left."""
 
+EXTENDED_CODES: Final = 0x02000006
+"""`flags` of `connect` for extended error codes, as sqlite3 has them. Errors that have one are plain DatabaseErrors."""
+
+_CODES: Final = {
+    "database or disk is full": sqlite3.SQLITE_FULL,
+    "disk I/O error": sqlite3.SQLITE_IOERR,
+    "database disk image is malformed": sqlite3.SQLITE_CORRUPT,
+    "file is not a database": sqlite3.SQLITE_NOTADB,
+    "database is locked": sqlite3.SQLITE_BUSY,
+    "locking protocol": sqlite3.SQLITE_PROTOCOL,
+    "unable to open database file": sqlite3.SQLITE_CANTOPEN,
+    "attempt to write a readonly database": sqlite3.SQLITE_READONLY,
+    "access permission denied": sqlite3.SQLITE_PERM,
+    "out of memory": sqlite3.SQLITE_NOMEM,
+    "interrupted": sqlite3.SQLITE_INTERRUPT,
+}
 _BESIDE: Final = ("-wal", "-shm", "-journal")
 _GROWTH: Final = 1.05
 """An encrypted page has 80 of its 4,096 bytes less for data."""
@@ -55,6 +71,12 @@ def connect(database: Path | str, key: bytes | None, **options: Any) -> sqlite3.
         connection.close()
         raise
     return connection
+
+
+def error_code(error: Exception) -> int | None:
+    """Return SQLite's code of an error of either library. Of a backup or an export, sqlcipher3 has only the message."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    return _CODES.get(str(error), code) if code in {None, sqlite3.SQLITE_ERROR} else code
 
 
 def _literal(key: bytes | None) -> str:

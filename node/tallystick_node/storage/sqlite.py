@@ -110,7 +110,7 @@ class SqliteConnection:
             raise disk_error(self.path, error.strerror or str(error), is_content_unsure=True) from error
         key = key_for_salt(salt, self._data_keys, self.path)
         self._is_encrypted = key is not None
-        return _sqlcipher.connect(self._uri, raw_key(key), **options)
+        return _sqlcipher.connect(self._uri, raw_key(key), flags=_sqlcipher.EXTENDED_CODES, **options)
 
     def _new_key(self) -> bytes | None:
         return None if self._data_keys is None else raw_key(self._data_keys.newest.file_key("database"))
@@ -238,7 +238,7 @@ class SqliteConnection:
         try:
             yield
         except self._failures as error:
-            if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_INTERRUPT:
+            if _sqlcipher.error_code(error) != sqlite3.SQLITE_INTERRUPT:
                 raise
             raise InterruptedError(errno.EINTR, "stopped", str(self.path)) from None
         finally:
@@ -266,7 +266,7 @@ def sqlcipher_failures() -> tuple[type[Exception], ...]:
 
 def translate(error: Exception, path: Path) -> Exception:
     """Return the error of the storage for one of sqlite3 or sqlcipher3, or the same error if it is a bug."""
-    code: int | None = getattr(error, "sqlite_errorcode", None)
+    code = _sqlcipher.error_code(error)
     if code is None:
         # sqlite3 failed to decode text, of a row or of an error message, as UTF-8.
         unreadable = isinstance(error, UnicodeDecodeError) or type(error).__name__ == "OperationalError"

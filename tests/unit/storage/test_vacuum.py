@@ -13,6 +13,7 @@ import pytest
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.vacuum import stored_bytes, vacuum
+from tests.encrypted_switch import plain_only
 
 ROWS = 20_000
 
@@ -73,6 +74,7 @@ def test_it_needs_space_for_the_remaining_data_only(path: Path, monkeypatch: pyt
     check_whole(path)
 
 
+@plain_only
 def test_a_damaged_file_is_left_as_it_is(path: Path) -> None:
     vacuum(path, path.with_name("copy"), lambda: False)
     damaged = path.read_bytes().replace(b"row12345", b"rot12345", 1)

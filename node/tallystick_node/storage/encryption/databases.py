@@ -113,7 +113,7 @@ def _translating(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlcipher_failures() as error:
-        if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:
+        if _sqlcipher.error_code(error) == sqlite3.SQLITE_BUSY:
             raise DataFolderInUseError(in_use) from error
         raise translate(error, path) from error
     except OSError as error:

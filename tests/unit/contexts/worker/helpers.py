@@ -62,7 +62,7 @@ async def until(is_so: Callable[[], bool], what: str) -> None:
 
 @contextlib.asynccontextmanager
 async def running(
-    folder: Path, *, has_peers: bool = True, silent_s: float = 30.0, command: Sequence[str] = COMMAND
+    folder: Path, *, has_peers: bool = True, silent_s: float = 30.0, command: Sequence[str] = COMMAND, data_keys=None
 ) -> AsyncIterator[Supervisor]:
     """A supervisor whose worker is up; nothing is left of it afterwards."""
     supervisor = Supervisor(
@@ -72,6 +72,7 @@ async def running(
         unix_ms=lambda: NOW_MS,
         command=command,
         silent_s=silent_s,
+        data_keys=data_keys,
     )
     task = asyncio.create_task(supervisor.run())
     try:

@@ -17,6 +17,7 @@ from tallystick_node.core.types import Applied, Operation, OperationKind
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
+from tests.encrypted_switch import plain_only
 from tests.unit.storage.state.helpers import append, apply_each, checkpoint, rows_digest, set_op, target
 
 FEW_PAGES = 90
@@ -116,6 +117,7 @@ def test_flipped_bytes_are_damage_or_nothing_but_never_a_bare_sqlite_error(tmp_p
     assert detected >= 30
 
 
+@plain_only
 @pytest.mark.parametrize("needle", [b"value 17 3", b"value 1 29"])
 def test_a_changed_mutation_breaks_the_chain(tmp_path: Path, needle: bytes) -> None:
     path = tmp_path / "state.db"
@@ -135,6 +137,7 @@ def test_a_changed_mutation_breaks_the_chain(tmp_path: Path, needle: bytes) -> N
     database.close()
 
 
+@plain_only
 def test_what_is_no_database_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     path.write_bytes(b"nothing that SQLite wrote" * 1000)

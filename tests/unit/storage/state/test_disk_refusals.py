@@ -26,6 +26,10 @@ from tallystick_node.storage.errors import StorageError
 from tests.unit.storage.state.helpers import append, apply_each, set_op
 
 folder, rules, when, rule = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], sys.argv[4].replace(";", chr(10))
+if not (folder / "state.db").read_bytes().startswith(b"SQLite"):
+    from tests.encrypted_switch import KEYS, encrypted_databases
+    keys = encrypted_databases(folder, KEYS)
+    keys.__enter__()
 found = "nothing"
 database = None
 try:
@@ -57,7 +61,7 @@ def found(disk: FailingDisk, folder: Path, when: str, *rules: tuple[str, int, st
     lines = ";".join(f"{call} {number} {part}" for call, number, part in rules) + ";"
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(folder), disk.environment["FAILING_DISK"], when, lines],
-        env={**os.environ, **disk.environment, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, **disk.environment, "PYTHONPATH": f"{ROOT}/client:{ROOT}/node:{ROOT}"},
         capture_output=True,
         text=True,
         check=False,

@@ -14,6 +14,7 @@ from tallystick_node.core.logs import AppendResult, DeleteResult
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command
 from tallystick_node.core.teams import TakeTeamCheckpoint
+from tallystick_node.storage.encryption.databases import database_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.migrations import FORMAT_1, FORMAT_2
@@ -63,7 +64,10 @@ def to_format(path: Path, number: int) -> None:
         connection.execute("PRAGMA journal_mode = WAL")
         for statement in FORMATS[number]:
             connection.execute(statement)
-        connection.execute("ATTACH ? AS newer", (str(newer_path),))
+        if key := database_key(newer_path):
+            connection.execute("ATTACH ? AS newer KEY ?", (str(newer_path), f"x'{key.key.hex()}'"))
+        else:
+            connection.execute("ATTACH ? AS newer", (str(newer_path),))
         for (table,) in connection.execute("SELECT name FROM main.sqlite_schema WHERE type = 'table'").fetchall():
             connection.execute(f"INSERT INTO main.{table} SELECT {columns[table]} FROM newer.{table}")  # noqa: S608
         connection.execute(f"PRAGMA user_version = {number}")

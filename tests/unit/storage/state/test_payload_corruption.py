@@ -11,6 +11,7 @@ from tallystick_node.core.logs import Append
 from tallystick_node.core.payload_types import PayloadRecord, PutChunks, PutPayload, payload_id
 from tallystick_node.core.state_machine import Command
 from tallystick_node.storage.state.database import Database
+from tests.encrypted_switch import plain_only
 from tests.unit.core.script_payloads import manifest, payload_of
 from tests.unit.storage.state.helpers import START_MS, append, set_op, target
 from tests.unit.storage.state.test_corruption import MISSING, Read, Sound, _written, is_part_of, read_all
@@ -83,6 +84,7 @@ def sound(tmp_path_factory: pytest.TempPathFactory) -> Sound:
     return _written(tmp_path_factory.mktemp("sound") / "payloads.db", history(), 10, reads())
 
 
+@plain_only
 def test_reads_of_the_sound_state(sound: Sound, tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     path.write_bytes(sound.data)
@@ -93,6 +95,7 @@ def test_reads_of_the_sound_state(sound: Sound, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("step", "first"), [(32, 0), pytest.param(8, 3, marks=pytest.mark.long)])
+@plain_only
 def test_every_changed_byte_is_damage_or_no_matter(sound: Sound, tmp_path: Path, step: int, first: int) -> None:
     path, data = tmp_path / "state.db", sound.data
     path.write_bytes(data)

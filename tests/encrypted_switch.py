@@ -1,0 +1,42 @@
+"""`TEST_DATABASES=encrypted` runs tests of the storage on encrypted databases:
+
+    TEST_DATABASES=encrypted pytest tests/unit/storage/{state,test_vacuum.py} tests/unit/contexts/documents
+
+The tests' own process then encrypts each database below pytest's temporary folder, and `sqlite3.connect` opens it too.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from tallystick import _sqlcipher
+from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
+from tallystick_node.storage.encryption.database_keys import encrypted_databases, key_for_salt, keys_for, raw_key
+
+IS_ON = os.environ.get("TEST_DATABASES") == "encrypted"
+KEYS = DataKeys((DataKey(bytes(range(32)), WrappedKey(b"test key", datetime(2026, 1, 1, tzinfo=UTC), b"", {})),))
+"""The same in each process."""
+
+plain_only = pytest.mark.skipif(IS_ON, reason="it depends on the bytes of a plain database")
+
+
+@pytest.fixture(scope="session", autouse=IS_ON)
+def encrypted_test_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    plain_connect = sqlite3.connect
+
+    def connect(database, **options):
+        path = Path(database)
+        if options.get("uri") or (keys := keys_for(path)) is None:
+            return plain_connect(database, **options)
+        return _sqlcipher.connect(path, raw_key(key_for_salt(_sqlcipher.read_salt(path), keys, path)), **options)
+
+    with encrypted_databases(tmp_path_factory.getbasetemp(), KEYS), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sqlite3, "connect", connect)
+        patch.setattr(sqlite3, "ProgrammingError", _sqlcipher.library().ProgrammingError)
+        yield
