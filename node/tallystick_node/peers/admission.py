@@ -48,6 +48,11 @@ class Admission:
         self._require_certificate = require_certificate
         self.refused_callers: Final = RefusedCallers()
 
+    @property
+    def has_tls(self) -> bool:
+        """Whether each admitted caller uses TLS and has shown its certificate."""
+        return self._require_certificate
+
     def update(self, member_ids: Collection[str]) -> None:
         """Set the members. Former ones are remembered as removed."""
         removed = self._member_ids.difference(member_ids)

@@ -1,7 +1,8 @@
 """Replace this node's state with a peer's copy when the log no longer has the entries that it needs.
 
 That is the case for a new node, one that was away for too long, and one whose damaged state was renamed. The copy is
-downloaded, from the leader if possible, checked and staged. Then it replaces the state, and the journal if necessary.
+downloaded, from the leader if possible, converted to this node's key or to plain, checked and staged. Then it replaces
+the state, and the journal if necessary.
 
 - Only the replacement happens between two cycles of consensus; everything before runs in the background.
 - An error before the replacement leaves the node unchanged, and the download is repeated while it is needed.
@@ -91,7 +92,7 @@ class CatchUp:
             incoming = self._folder / f"{INCOMING_PREFIX}{next(self._numbers)}"
             try:
                 fetched = await self._fetch(peer_id, endpoint, reach_index, incoming)
-                await asyncio.to_thread(stage, self._folder, incoming)
+                await asyncio.to_thread(stage, self._folder, incoming, key=fetched.key)
             except (SnapshotError, StorageError, OSError) as error:
                 log.warning(
                     "could not download a copy of the state from a peer",

@@ -3,11 +3,13 @@
 - After any error or cancellation the file is removed; otherwise it is complete and synced.
 - Parts are checked, hashed and written on threads, one after another, to keep the event loop free.
 - The download has its own connection, so it does not delay Raft messages.
+- An encrypted copy comes with its key, so one is requested only over TLS.
 """
 
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +27,8 @@ from tallystick_node.peers.identity import LocalNode, to_metadata
 from tallystick_node.peers.limits import SNAPSHOT_COPY_S, SNAPSHOT_STALL_S
 from tallystick_node.peers.refusals import describe, refusal_of
 from tallystick_node.snapshots.parts import BadPartError, PartDecoder
+from tallystick_node.storage.encryption.data_keys import FileKey
+from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.files import AppendFile, FileSystem, RealFiles
 
 Progress: TypeAlias = Callable[[int, int], None]
@@ -47,11 +51,12 @@ class SnapshotError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class DownloadedSnapshot:
-    """A downloaded state: entry `index` of `term` is the last one applied."""
+    """A downloaded state: entry `index` of `term` is the last one applied. `key` is None if the file is plain."""
 
     index: int
     term: int
     size_bytes: int
+    key: FileKey | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +97,11 @@ async def fetch_snapshot(
             full. `target` does not exist then.
     """
     timeouts = timeouts or SnapshotTimeouts()
-    assembly = PartDecoder(reach_index, max_bytes)
+    reads_encrypted = credentials is not None and importlib.util.find_spec("sqlcipher3") is not None
+    request = SnapshotRequest(reach_index=reach_index, reads_encrypted=reads_encrypted)
+    assembly = PartDecoder(
+        reach_index, max_bytes, reads_encrypted=reads_encrypted, will_encrypt=keys_for(target) is not None
+    )
     sink = _SnapshotFileWriter(RealFiles(), target, assembly)  # real files even in simulations, since SQLite needs them
     channel = open_channel(host, peer_id, endpoint, credentials)
     try:
@@ -100,7 +109,7 @@ async def fetch_snapshot(
         method: grpc.aio.UnaryStreamMultiCallable[SnapshotRequest, bytes] = channel.unary_stream(
             f"/{PEER_SERVICE}/{FETCH_METHOD}", SnapshotRequest.SerializeToString, None
         )
-        call = method(SnapshotRequest(reach_index=reach_index), metadata=to_metadata(local), wait_for_ready=False)
+        call = method(request, metadata=to_metadata(local), wait_for_ready=False)
         try:
             await _receive(call, sink, assembly, timeouts, on_progress)
         finally:
@@ -173,7 +182,7 @@ class _SnapshotFileWriter:
         if head is None:
             raise BadPartError("it has no header")
         self._finished = True
-        return DownloadedSnapshot(head.index, head.term, head.size_bytes)
+        return DownloadedSnapshot(head.index, head.term, head.size_bytes, self._assembly.key)
 
     async def discard_unless_finished(self) -> None:
         """Remove an incomplete file, even if the task is cancelled meanwhile."""

@@ -1,7 +1,8 @@
 """Encode a snapshot as parts of a stream, and check received parts. No I/O.
 
-The stream is one head (index, term, size), then non-empty data parts of exactly that size, then one end with the
-SHA-256 of the data. Any other stream is refused. The size is checked before anything is written.
+The stream is one head (index, term, size, and the key of an encrypted file), then non-empty data parts of exactly that
+size, then one end with the SHA-256 of the data. Any other stream is refused. The size is checked before anything is
+written.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ import hashlib
 
 from google.protobuf.message import DecodeError
 
+from tallystick._keys import KEY_BYTES
 from tallystick.peer.v1.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart
+from tallystick_node.storage.encryption.data_keys import SALT_BYTES, FileKey
 
 
 class BadPartError(Exception):
@@ -23,9 +26,12 @@ class PartEncoder:
     def __init__(self) -> None:
         self._sum = hashlib.sha256()
 
-    def head(self, index: int, term: int, size_bytes: int) -> bytes:
+    def head(self, index: int, term: int, size_bytes: int, key: FileKey | None) -> bytes:
         """Return the first part."""
-        return SnapshotPart(head=SnapshotHead(index=index, term=term, size_bytes=size_bytes)).SerializeToString()
+        head = SnapshotHead(index=index, term=term, size_bytes=size_bytes)
+        if key is not None:
+            head.key, head.salt = key.key, key.salt
+        return SnapshotPart(head=head).SerializeToString()
 
     def data(self, data: bytes) -> bytes:
         """Return a part with data."""
@@ -41,20 +47,26 @@ class PartDecoder:
     """Checks the received parts of one snapshot.
 
     Attributes:
-        head: the header, or None before it was received.
+        head: the header, or None before it was received. It may contain a key, so it must not be logged.
+        key: the key of the file, or None if it is plain.
         received_bytes: size of the data so far.
         is_whole: everything was received and is valid.
 
     Args:
         reach_index: index that the snapshot must include.
         max_bytes: free space; a larger snapshot is refused.
+        reads_encrypted: the request allowed an encrypted snapshot.
+        will_encrypt: this node encrypts its state. A snapshot that is converted needs its space twice.
     """
 
-    def __init__(self, reach_index: int, max_bytes: int) -> None:
+    def __init__(self, reach_index: int, max_bytes: int, *, reads_encrypted: bool, will_encrypt: bool) -> None:
         self._reach_index = reach_index
         self._max_bytes = max_bytes
+        self._reads_encrypted = reads_encrypted
+        self._will_encrypt = will_encrypt
         self._sum = hashlib.sha256()
         self.head: SnapshotHead | None = None
+        self.key: FileKey | None = None
         self.received_bytes = 0
         self.is_whole = False
 
@@ -91,6 +103,16 @@ class PartDecoder:
             raise BadPartError(f"it ends at entry {head.index}, but {self._reach_index} is required")
         if head.size_bytes > self._max_bytes:
             raise BadPartError(f"it has {head.size_bytes} bytes, but only {self._max_bytes} are free")
+        if head.key or head.salt:
+            if not self._reads_encrypted:
+                raise BadPartError("it is encrypted, although a plain one was requested")
+            if (len(head.key), len(head.salt)) != (KEY_BYTES, SALT_BYTES):
+                raise BadPartError("its key is incomplete")
+            self.key = FileKey(head.salt, head.key)
+        if (self.key is not None or self._will_encrypt) and 2 * head.size_bytes > self._max_bytes:
+            raise BadPartError(
+                f"it has {head.size_bytes} bytes and needs as many to be converted, but only {self._max_bytes} are free"
+            )
         self.head = head
 
     def _add(self, data: bytes, head: SnapshotHead) -> None:

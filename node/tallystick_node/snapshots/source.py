@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from tallystick_node.storage.encryption.data_keys import FileKey
+from tallystick_node.storage.encryption.database_keys import keys_for
+from tallystick_node.storage.encryption.databases import database_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import EXPORT_PREFIX
@@ -38,9 +41,19 @@ class SnapshotFile(Protocol):
         """Size of the file."""
         ...
 
+    @property
+    def key(self) -> FileKey | None:
+        """Key of the file, which opens no other; None if it is plain."""
+        ...
+
 
 class SnapshotSource(Protocol):
     """Creates copies of the state, one at a time."""
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the copies are encrypted."""
+        ...
 
     def open(self, reach_index: int) -> AbstractAsyncContextManager[SnapshotFile]:
         """Create a consistent copy of the state on entering, and remove it on leaving or cancellation.
@@ -62,6 +75,7 @@ class Copy:
     index: int
     term: int
     size_bytes: int
+    key: FileKey | None = None
 
 
 class SnapshotCopies:
@@ -76,6 +90,15 @@ class SnapshotCopies:
         self._database = database
         self._on_damage = on_damage
         self._numbers = itertools.count(1)
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the copies are encrypted."""
+        return keys_for(self._folder / EXPORT_PREFIX) is not None
+
+    def _copy(self, path: Path) -> Copy:
+        made = self._database.export(path)
+        return Copy(path, made.index, made.term, made.size_bytes, database_key(path) if self.is_encrypted else None)
 
     @asynccontextmanager
     async def open(self, reach_index: int) -> AsyncIterator[Copy]:
@@ -94,10 +117,9 @@ class SnapshotCopies:
             return
         with suppress(DiskFullError):  # then the copy ends at the last commit
             self._database.commit()
-        making = asyncio.ensure_future(asyncio.to_thread(self._database.export, path))
+        making = asyncio.ensure_future(asyncio.to_thread(self._copy, path))
         try:
-            made = await asyncio.shield(making)
-            yield Copy(path, made.index, made.term, made.size_bytes)
+            yield await asyncio.shield(making)
         except DatabaseDamagedError as error:
             self._on_damage(error)
             raise

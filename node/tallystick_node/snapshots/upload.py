@@ -1,6 +1,7 @@
 """Send copies of this node's state to peers.
 
 - Peers are admitted as for links. A peer that is removed from the cluster gets no further part.
+- An encrypted copy is sent with its key, so only over TLS, and only to a peer that says that it reads such copies.
 - At most `SNAPSHOTS_AT_ONCE` copies are made or sent at a time. The transfer to a peer that stops reading is aborted.
 - Copying, reading and hashing run on threads, and the event loop serves other tasks between parts, so that Raft is not
   delayed.
@@ -38,6 +39,14 @@ from tallystick_node.storage.files import FileSystem, RealFiles
 _log: Final = logging.getLogger(__name__)
 
 _Context: TypeAlias = grpc.aio.ServicerContext[SnapshotRequest, bytes]
+
+
+def _cannot_read_encrypted(node_id: str) -> PeerRefusedError:
+    return PeerRefusedError(
+        Refusal.OTHER_VERSION,
+        f"This node's state is encrypted. To get a copy, node {node_id} needs TLS between the nodes, peer version 1.4, "
+        "and sqlcipher3: run `pip install '.[encryption]'` in a clone.",
+    )
 
 
 class SnapshotServer:
@@ -84,11 +93,7 @@ class SnapshotServer:
 
     async def _fetch(self, request: SnapshotRequest, context: _Context) -> None:
         checked = self._admission.check(context)
-        refused = (
-            checked
-            if isinstance(checked, PeerRefusedError)
-            else await self._serve(checked, request.reach_index, context)
-        )
+        refused = checked if isinstance(checked, PeerRefusedError) else await self._serve(checked, request, context)
         if refused is not None:
             self._record_refusal(context, refused)
             self._refusing += 1
@@ -97,10 +102,15 @@ class SnapshotServer:
             finally:  # if the peer does not read, this is reached only when it disconnects
                 self._refusing -= 1
 
-    async def _serve(self, caller: PeerIdentity, reach_index: int, context: _Context) -> PeerRefusedError | None:
+    async def _serve(
+        self, caller: PeerIdentity, request: SnapshotRequest, context: _Context
+    ) -> PeerRefusedError | None:
         """Create and send a copy, or return the reason for refusing it."""
         if self._closed:
             return stopping()
+        if self._source.is_encrypted and not (request.reads_encrypted and self._admission.has_tls):
+            return _cannot_read_encrypted(caller.node_id)
+        reach_index = request.reach_index
         if self._in_flight >= SNAPSHOTS_AT_ONCE or self._refusing >= SNAPSHOTS_GIVEN_UP:
             return PeerRefusedError(
                 Refusal.OVERLOADED, "This node is already sending a copy of its state: retry later."
@@ -156,7 +166,7 @@ class SnapshotServer:
     async def _parts(self, file: SnapshotFile) -> AsyncGenerator[bytes, None]:
         """Yield all encoded parts. Each is created on a thread, so that other tasks can run."""
         cutter, offset = PartEncoder(), 0
-        yield cutter.head(file.index, file.term, file.size_bytes)
+        yield cutter.head(file.index, file.term, file.size_bytes, file.key)
         while offset < file.size_bytes:
             size_bytes = min(SNAPSHOT_PART_BYTES, file.size_bytes - offset)
             yield await asyncio.to_thread(self._read, cutter, file.path, offset, size_bytes)

@@ -15,6 +15,7 @@ from tallystick.peer.v1.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart,
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE, SERVER_OPTIONS, PeerCredentials
 from tallystick_node.real_host import RealHost
 from tallystick_node.snapshots.download import DownloadedSnapshot, Progress, SnapshotTimeouts, fetch_snapshot
+from tallystick_node.storage.encryption.data_keys import FileKey
 from tests.unit.peers.helpers import DEADLINE_S, local
 
 INDEX, TERM = 70, 3
@@ -27,6 +28,7 @@ class Copy:
     index: int
     term: int
     size_bytes: int
+    key: FileKey | None = None
 
 
 @dataclass
@@ -36,10 +38,15 @@ class FolderSource:
     folder: Path
     data: bytes
     held: bool = False
+    key: FileKey | None = None
     error: Exception | None = None
     asked: list[int] = field(default_factory=list)
     making: asyncio.Event = field(default_factory=asyncio.Event)
     go: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def is_encrypted(self) -> bool:
+        return self.key is not None
 
     @asynccontextmanager
     async def open(self, reach_index: int) -> AsyncIterator[Copy]:
@@ -52,7 +59,7 @@ class FolderSource:
                 await self.go.wait()
             if self.error is not None:
                 raise self.error
-            yield Copy(path, INDEX, TERM, len(self.data))
+            yield Copy(path, INDEX, TERM, len(self.data), self.key)
         finally:
             path.unlink()
 

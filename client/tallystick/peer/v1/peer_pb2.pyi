@@ -727,16 +727,20 @@ class SnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REACH_INDEX_FIELD_NUMBER: _builtins.int
+    READS_ENCRYPTED_FIELD_NUMBER: _builtins.int
     reach_index: _builtins.int
     """the snapshot must include at least this index"""
+    reads_encrypted: _builtins.bool
+    """The caller can convert an encrypted snapshot, and the connection has TLS. An encrypted node refuses other callers."""
     def __init__(
         self,
         *,
         reach_index: _builtins.int = ...,
+        reads_encrypted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reach_index", b"reach_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reach_index", b"reach_index", "reads_encrypted", b"reads_encrypted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -783,20 +787,27 @@ class SnapshotHead(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    SALT_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """applied index of the snapshot"""
     term: _builtins.int
     size_bytes: _builtins.int
+    key: _builtins.bytes
+    """Set if SQLCipher encrypted the file: its key of 32 bytes, which opens no other file, and its salt of 16 bytes."""
+    salt: _builtins.bytes
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         term: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        salt: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "size_bytes", b"size_bytes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "key", b"key", "salt", b"salt", "size_bytes", b"size_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ from tallystick_node.storage.journal.segment import (
 
 
 def convert_journal(files: FileSystem, folder: Path, data_keys: DataKeys | None, *, target: DataKey | None) -> None:
-    """Write each segment anew that doesn't have `target`. Needs free space for one segment.
+    """Write each segment again that doesn't have `target`. Needs free space for one segment.
 
     If all have it, only their headers are read. A missing or empty folder stays as it is.
 

@@ -1,6 +1,6 @@
 """Replace the state database of this node by a copy from a peer.
 
-    state.db.incoming-*   while it is received; the next start removes it after a crash
+    state.db.incoming-*   while it is received and converted; the next start removes it after a crash
     state.db.next         complete, verified and synced: it will be installed, even after a crash
     state.db              the state database
     state.db.export-*     a copy for a peer or a backup; the next start removes it after a crash
@@ -21,6 +21,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from tallystick_node.storage.encryption.data_keys import FileKey
+from tallystick_node.storage.encryption.database_keys import keys_for
+from tallystick_node.storage.encryption.databases import convert_database
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.files import FileSystem, RealFiles
 from tallystick_node.storage.journal.journal import Journal
@@ -41,17 +44,20 @@ _BESIDE: Final = ("-wal", "-shm")
 """Suffixes of SQLite's own files. The WAL of another database would destroy the one that it is next to."""
 
 
-def stage(folder: Path, incoming: Path, *, files: FileSystem | None = None) -> SnapshotFile:
+def stage(folder: Path, incoming: Path, *, key: FileKey | None = None, files: FileSystem | None = None) -> SnapshotFile:
     """Verify a received copy and make it the next state. Slow for a large copy, so call it on a thread.
 
-    `incoming` must be in `folder`. A copy staged earlier and not installed is replaced.
+    `incoming` must be in `folder`. A copy staged earlier and not installed is replaced. `key` is the sender's key of
+    the copy. It is stored nowhere: the copy gets a new key of this folder, or becomes plain if the folder is.
 
     Raises:
-        DatabaseDamagedError: the copy is damaged. It stays where it is.
+        DatabaseDamagedError, WrongKeyError: the copy is damaged, or has another key. It stays where it is.
         UnknownFormatError: a newer version wrote it.
         DiskFullError, OSError: the disk refuses an operation. The copy stays where it is.
     """
     files = files or RealFiles()
+    data_keys = keys_for(incoming)
+    convert_database(incoming, key, None if data_keys is None else data_keys.newest.file_key("database"))
     migrate_copy(incoming)
     with closing(open_read_only(incoming)) as sql:
         verify(sql)
