@@ -177,17 +177,25 @@ def test_runs_end_with_each_step_once_whatever_fails(client):
 
 def test_a_seed_repeats_its_errors_at_any_speed(client):
     first = run_to_its_end(client, "fast", 5)
-    assert first == run_to_its_end(client, "slow", 5, pause_s=0.4)
+    assert first == run_to_its_end(client, "slow", 5, pause_s=0.2)
     assert first != run_to_its_end(client, "other", 6)
 
 
-def test_renewals_in_the_background_do_not_fail(client):
-    failing = flaky(client, seed=1, rate=1, errors=[StaleOwner, Conflict])
-    with failing.agent("a").lease(ttl_s=3) as lease:
-        time.sleep(1.3)  # longer than the time between two renewals
-        assert [each.call for each in failing.injected] == ["AcquireLease"]
-        with pytest.raises(StaleOwner):
-            lease.renew()
+def test_requests_of_timers_do_not_fail(client):
+    failing = flaky(client, seed=1, rate=0)
+
+    def wait(agent):
+        failing._inner._calls._rate = 1
+        time.sleep(1.3)  # longer than the time between two renewals, and between two checks for a pause
+        failing._inner._calls._rate = 0
+
+    failing.agent("a").run(wait, ttl_s=3)
+    assert failing.injected == []
+
+
+def test_a_renewal_by_the_agent_fails(client):
+    with flaky(client, seed=1, rate=1, errors=[StaleOwner]).agent("a").lease() as lease, pytest.raises(StaleOwner):
+        lease.renew()
 
 
 def test_the_original_neither_fails_nor_is_closed(client):
