@@ -3,10 +3,10 @@
 Rules of the pages:
 - A `python` block runs; one with `asyncio.run(` is a program of its own, others have the names of those before on the
   page, and no others. A block with `file=NAME` is a program that readers save.
-- In a `console` block, the commands in `RUN`, `$ tallystick member list|transfer-leadership`, `$ python NAME` and
-  `$ pytest NAME` run; of `serve`, `dev` and the other `member` commands the arguments are checked, of `curl` the
-  address; `$ make` has to name a target, `$ pip install` an extra. Anything else is refused here, so that nothing
-  is left untried.
+- In a `console` block, the commands in `RUN`, `$ tallystick member list|transfer-leadership`, `$ python NAME`,
+  `$ pytest NAME` and `$ pytest -n N examples/NAME` run; of `serve`, `dev` and the other `member` commands the
+  arguments are checked, of `curl` the address; `$ make` has to name a target, `$ pip install` an extra. Anything else
+  is refused here, so that nothing is left untried.
 - A `js` block joins with the stock Yjs client: its address has to be one; `test_yjs` runs such clients.
 - A `toml` block is a node's configuration; the `TALLYSTICK_` variables of an `sh` block have to exist.
 """
@@ -40,6 +40,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 DOCUMENTED_ENDPOINTS: Final = "127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440"
 PROGRAM_S: Final = 30.0
 PYTEST_S: Final = 120.0  # it starts clusters of its own
+EXAMPLE_TESTS_S: Final = 170.0  # all tests of an example, beside the project's other tests
 RUN: Final = frozenset(
     {
         "status",
@@ -187,6 +188,9 @@ class Reader:
             case ["pytest", name]:
                 assert (self._folder / name).exists(), f"no block of the page is {name}"
                 await self.command(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", name, within_s=PYTEST_S)
+            case ["pytest", "-n", count, folder] if folder.startswith("examples/"):
+                options = ("-p", "no:cacheprovider", "-n", count, str(ROOT / folder))
+                await self.command(sys.executable, "-m", "pytest", *options, within_s=EXAMPLE_TESTS_S)
             case ["pip", "install", extra]:
                 extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
                 assert extra in {f".[{name}]" for name in extras}

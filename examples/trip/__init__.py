@@ -1,0 +1,1 @@
+"""An agent that books a trip, and its tests."""

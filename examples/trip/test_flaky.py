@@ -1,0 +1,46 @@
+"""The agent with a client that fails by itself. The store is a folder, so no cluster is needed."""
+
+import pytest
+
+import tallystick
+from examples.trip.agent import book_trip
+from examples.trip.checks import assert_booked_once
+from examples.trip.services import Services
+from tallystick.testing import flaky
+
+pytestmark = pytest.mark.xdist_group("folder")  # with `pytest -n`, one process opens the store
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("store")
+    with tallystick.sync.connect(folder) as keeps_it_open:
+        keeps_it_open.status(timeout_s=60)
+        yield folder
+
+
+@pytest.fixture
+async def client(folder, tallystick_namespace):
+    async with tallystick.connect(folder, namespace=tallystick_namespace) as client:
+        yield client
+
+
+async def test_a_booked_trip_is_not_booked_again(client):
+    services = Services()
+    await book_trip(client, services, "rome")
+    await book_trip(client, services, "rome")
+    await assert_booked_once(client, services, "rome")
+
+
+async def test_any_error_of_the_store(client):
+    for seed in range(5):
+        services, failing = Services(), flaky(client, seed=seed, rate=0.1)
+        await book_trip(failing, services, f"trip-{seed}", pause_s=0)
+        print(seed, failing.injected)  # pytest shows it if the test fails
+        await assert_booked_once(client, services, f"trip-{seed}")
+
+
+async def test_a_service_without_keys_books_twice(client):
+    services = Services(knows_keys=False)
+    await book_trip(flaky(client, seed=1, rate=0.3, errors=[tallystick.Undecided]), services, "rome", pause_s=0)
+    assert max(services.counts().values()) > 1
