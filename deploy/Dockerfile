@@ -4,7 +4,7 @@
 ARG BASE=python:3.11-slim
 
 FROM ${BASE} AS build
-ARG EXTRAS=s3,otel,jwt
+ARG EXTRAS=s3,otel,jwt,encryption
 # 1: take all packages from the folder wheels/, for a build without a network.
 ARG PIP_NO_INDEX=0
 COPY . /source

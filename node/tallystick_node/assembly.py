@@ -281,6 +281,7 @@ class NodeParts:
             self.certificates.alarms,
             functools.partial(self.member_data.lost, self.links, self.peers),
             self.guard,
+            self._data.encryption_at,
         )
 
     def _build_snapshots(self) -> None:

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from tallystick_node.config.key_settings import tls_needed
 from tallystick_node.config.values import NodeConfig
@@ -51,6 +51,12 @@ log = logging.getLogger(__name__)
 ENCRYPTION_VERSION: Final = 4
 """Peer version from which every member reads the copies of an encrypted node."""
 
+EncryptionState: TypeAlias = Literal["off", "on", "waits_for_upgrade", "waits_for_restart", "waits_for_disk_space"]
+_WAITING_REASONS: Final = {
+    "waits_for_upgrade": "not all members run a version with encryption: upgrade them, then restart this node",
+    "waits_for_disk_space": "the disk has no space for a copy of the largest file: free some, then restart this node",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
@@ -59,12 +65,12 @@ class Encryption:
     Attributes:
         data_keys: None while the folder is plain.
         stored: the keyring that they are from.
-        waits: why the folder is not encrypted, or not completely, although the node has a master key.
+        state: as in the node's status. With "waits_for_disk_space" some files are encrypted, and others plain.
     """
 
     data_keys: DataKeys | None = None
     stored: StoredKeyring | None = None
-    waits: str = ""
+    state: EncryptionState = "off"
 
 
 PLAIN: Final = Encryption()
@@ -81,8 +87,12 @@ class DataFolder:
     """The node was replaced since it was set up, so it starts like one that joins."""
     data_keys: DataKeys | None = None
     """None if the folder is plain."""
-    encryption_waits: str = ""
-    """As `Encryption.waits`."""
+    encryption: EncryptionState = "off"
+
+    def encryption_at(self, cluster_version: int) -> EncryptionState:
+        """Return the state of encryption, now that the cluster has this version."""
+        may_restart = self.encryption == "waits_for_upgrade" and cluster_version >= ENCRYPTION_VERSION
+        return "waits_for_restart" if may_restart else self.encryption
 
 
 def root_cause(error: BaseException) -> BaseException:
@@ -109,7 +119,7 @@ def open_data(config: NodeConfig, host: Host, encryption: Encryption = PLAIN) ->
             if encryption.data_keys is not None and config.tls is None and len(_members(database).all) > 1:
                 raise tls_needed()  # the members were added after the settings were written
             is_begun_again = bool(replaced_data_id(host.files, folder))
-            yield DataFolder(identity, journal, database, is_begun_again, encryption.data_keys, encryption.waits)
+            yield DataFolder(identity, journal, database, is_begun_again, encryption.data_keys, encryption.state)
 
 
 @contextlib.contextmanager
@@ -117,7 +127,9 @@ def _open_parts(config: NodeConfig, host: Host, data_keys: DataKeys | None) -> I
     folder, has_peers = config.data_folder, len(config.members) > 1
     with contextlib.ExitStack() as opened:
         opened.enter_context(encrypted_databases(folder, data_keys))
-        journal = Journal.open(host.files, folder / JOURNAL_NAME, segment_bytes=config.journal_segment_bytes)
+        journal = Journal.open(
+            host.files, folder / JOURNAL_NAME, segment_bytes=config.journal_segment_bytes, data_keys=data_keys
+        )
         opened.callback(journal.close)
         _finish_install(folder, journal, has_peers=has_peers)
         opened.push(_judging(folder, has_peers=has_peers))
@@ -138,43 +150,37 @@ def prepare_encryption(config: NodeConfig, host: Host, keys: NodeKeys) -> Encryp
     folder = config.data_folder
     with _open_identity(config, host):
         keyring = keys.existing()
-        waits = _reason_to_wait(config, host) if keyring is None else ""
-        if not waits:
-            keyring = keyring or keys.create()
-            waits = _encrypt(config, keyring)
-        if waits:
-            log.warning("the data folder is not encrypted yet", extra={"event": "encryption_waits", "why": waits})
+        if keyring is None and _may_encrypt(config, host):
+            keyring = keys.create()
+        state: EncryptionState = "waits_for_upgrade" if keyring is None else _encrypt(config, keyring)
+        if why := _WAITING_REASONS.get(state):
+            log.warning("the data folder is not encrypted yet", extra={"event": "encryption_waits", "why": why})
         for path in plain_leftovers(folder):
             extra = {"event": "plain_data_left", "path": str(path)}
             log.warning("data from before this node was replaced is not encrypted: remove it", extra=extra)
-        return Encryption(None if keyring is None else keyring.data_keys, find_keyring(folder), waits)
+        return Encryption(None if keyring is None else keyring.data_keys, find_keyring(folder), state)
 
 
-def _reason_to_wait(config: NodeConfig, host: Host) -> str:
-    """Return why a plain folder must stay plain, or nothing."""
+def _may_encrypt(config: NodeConfig, host: Host) -> bool:
+    """Return whether a plain folder is empty, or all members can read the copies that it would send."""
     if not any((config.data_folder / name).exists() for name in (JOURNAL_NAME, STATE_NAME)):
-        return ""
+        return True
     with _open_parts(config, host, None) as (journal, database):
         members, is_empty = _members(database), journal.last_index == 0
     if config.tls is None and len(members.all) > 1:
         raise tls_needed()
-    if is_empty or members.version >= ENCRYPTION_VERSION or len(members.all or config.members) == 1:
-        return ""
-    return (
-        f"this node last saw cluster version {members.version}, but encryption needs {ENCRYPTION_VERSION}: upgrade "
-        "all nodes, then restart this one"
-    )
+    return is_empty or members.version >= ENCRYPTION_VERSION or len(members.all or config.members) == 1
 
 
 def _members(database: Database) -> Members:
     return Members.of((), FIRST_VERSION) if database.members is None else decode_members(database.members)
 
 
-def _encrypt(config: NodeConfig, keyring: Keyring) -> str:
-    """Encrypt the files that are plain. Return why some stay plain, or nothing."""
+def _encrypt(config: NodeConfig, keyring: Keyring) -> EncryptionState:
+    """Encrypt the files that are plain, as far as the disk has space."""
     folder = config.data_folder
     if is_converted(folder):
-        return ""
+        return "on"
 
     def rename(error: DatabaseDamagedError) -> None:
         if error.path.name == STATE_NAME:
@@ -192,9 +198,9 @@ def _encrypt(config: NodeConfig, keyring: Keyring) -> str:
     try:
         encrypt_folder(folder, keyring, rename if len(config.members) > 1 else None)
     except DiskFullError:  # a node opens plain files beside encrypted ones
-        return "the disk has no space for a copy of the largest file: free some, then restart this node"
+        return "waits_for_disk_space"
     log.info("the data folder is encrypted", extra={"event": "folder_encrypted"})
-    return ""
+    return "on"
 
 
 def _open_identity(config: NodeConfig, host: Host) -> Identity:

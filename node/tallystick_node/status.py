@@ -59,6 +59,7 @@ class NodeStatus:
         certificate_alarms: Callable[[], Mapping[str, str]],
         lost_data: Callable[[], dict[str, str]],
         guard: Guard,
+        encryption_at: Callable[[int], str],
     ) -> None:
         self._config = config
         self._replica = replica
@@ -73,6 +74,7 @@ class NodeStatus:
         self._certificate_alarms = certificate_alarms
         self._lost_data = lost_data
         self._guard = guard
+        self._encryption_at = encryption_at
         self._started_s = host.clock()
 
     @property
@@ -122,6 +124,7 @@ class NodeStatus:
             retention=_retention(self._retention.retained),
             cluster_version=self._replica.version,
             clock_offset_ms=self._time.offset_ms,
+            encryption=self._encryption_at(self._replica.version),
         )
 
     def describe(self, members: Members) -> list[cluster_pb2.Member]:

@@ -120,6 +120,8 @@ class NodeStatus:
         cluster_version: newest minor version of the peer protocol that all members support; newer features are not used
             yet.
         clock_offset_ms: how far the node's clock is ahead of cluster time; negative: behind.
+        encryption: "on" if its data folder is encrypted, else "off". A node that has a key and plain files says
+            "waits_for_upgrade" (of the other nodes), "waits_for_restart" or "waits_for_disk_space".
     """
 
     cluster_id: str
@@ -149,6 +151,7 @@ class NodeStatus:
     alarm_reasons: Mapping[str, str] = field(default_factory=dict, hash=False)
     cluster_version: int = 1
     clock_offset_ms: int = 0
+    encryption: str = "off"
 
     __setstate__ = set_fields
 
@@ -179,6 +182,7 @@ node_status: Final = _fields(
     retention=_retention_status,
     alarm_reasons=dict,
     cluster_version=lambda version: version or 1,
+    encryption=lambda state: state or "off",
 )
 
 

@@ -28,6 +28,13 @@ _COLUMNS = (
     "journal", "database", "disk free", "agents", "contexts", "watchers", "alarms",
 )  # fmt: skip
 _SECOND_TABLE = _COLUMNS.index("journal")
+_ENCRYPTION = {
+    "on": "encrypted",
+    "off": "not encrypted: encryption_key is not set",
+    "waits_for_upgrade": "not encrypted yet: upgrade all nodes, then restart",
+    "waits_for_restart": "not encrypted yet: all nodes are upgraded, restart",
+    "waits_for_disk_space": "partly encrypted: free disk space for a copy of the largest file, then restart",
+}
 _ASK_S = 2.0
 _ELECTION_S = 1.5
 _SPLIT_ADVICE = (
@@ -169,8 +176,23 @@ def view(found: Sequence[EndpointStatus]) -> Group:
             Text("replicas differ: nodes with the same applied index have different digests", style="bold red")
         )
     if answers:
-        parts.append(_version(answers))
+        parts += [*_encryption(answers), _version(answers)]
     return Group(*parts)
+
+
+def _encryption(answers: Sequence[NodeStatus]) -> list[Text]:
+    """Return a line for each state of encryption, with its nodes; none if no node has a key."""
+    nodes: dict[str, list[str]] = {}
+    for answer in answers:
+        nodes.setdefault(answer.encryption, []).append(answer.node_id)
+    return [
+        Text(
+            printable(f"{', '.join(names)}: {_ENCRYPTION.get(state, f'encryption {state}')}"),
+            style="" if state == "on" else "yellow",
+        )
+        for state, names in nodes.items()
+        if nodes.keys() != {"off"}
+    ]
 
 
 def _version(answers: Sequence[NodeStatus]) -> Text:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import click
 
 from tallystick_node.cli.errors import Group
+from tallystick_node.cli.keys.change import plain, recover, rotate
 from tallystick_node.cli.keys.new import new
+from tallystick_node.cli.keys.show import show
 
 
 @click.group(cls=Group)
@@ -17,3 +19,7 @@ def keys() -> None:
 
 
 keys.add_command(new)
+keys.add_command(show)
+keys.add_command(rotate)
+keys.add_command(recover)
+keys.add_command(plain)

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import click
 
+from tallystick._folder.files import data_folder_of
 from tallystick._pem import is_encrypted, read_pem
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.key_settings import read_key_location, read_key_path
@@ -20,6 +21,7 @@ from tallystick_node.storage import errors
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, NoKeyError
 from tallystick_node.storage.encryption.master_keys import MasterKey, open_master_key, read_key_file
 from tallystick_node.storage.encryption.recovery_key import RecoveryKey, read_private_half, read_public_half
+from tallystick_node.storage.identity import IDENTITY_NAME
 
 PASSPHRASE_VARIABLE: Final = "TALLYSTICK_RECOVERY_PASSPHRASE"  # noqa: S105 - its name
 
@@ -106,3 +108,11 @@ def key_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 folder_argument: Final = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+
+
+def data_folder(folder: Path) -> Path:
+    """Return the data folder of a node or of a store in a folder. Raises `CliError` if it is neither."""
+    data = data_folder_of(folder)
+    if not (data / IDENTITY_NAME).exists():
+        raise CliError(f"{folder} is neither the data folder of a node nor a store", ExitCode.REFUSED)
+    return data

@@ -9,17 +9,21 @@ Each step is on disk before the next. After a crash the keyring opens every file
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import TypeAlias
 
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.encryption.databases import convert_databases
-from tallystick_node.storage.encryption.folder_files import key_ids_of_files
+from tallystick_node.storage.encryption.folder_files import JOURNAL_NAME, key_ids_of_files
 from tallystick_node.storage.encryption.keyring import KEYRING_NAME, OLD_SUFFIX, Keyring, write_keyring
+from tallystick_node.storage.encryption.limits import DATA_KEYS
+from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import read_identity, set_keyring
+from tallystick_node.storage.journal.conversion import convert_journal
 
 OnDamage: TypeAlias = Callable[[DatabaseDamagedError], None]
 
@@ -28,6 +32,12 @@ def store_keyring(folder: Path, keyring: Keyring) -> None:
     """Write a keyring, and a copy of it as `.old`. The former one would let a former master key open the folder."""
     for keep_old in (False, True):
         write_keyring(RealFiles(), folder / KEYRING_NAME, keyring, keep_old=keep_old)
+
+
+def has_copy_of_keyring(folder: Path) -> bool:
+    """Return whether `.old` equals the keyring. It doesn't after a recovered keyring was copied into the folder."""
+    copy = folder / (KEYRING_NAME + OLD_SUFFIX)
+    return copy.exists() and copy.read_bytes() == (folder / KEYRING_NAME).read_bytes()
 
 
 def is_converted(folder: Path) -> bool:
@@ -54,12 +64,21 @@ def decrypt_folder(folder: Path, keyring: Keyring) -> None:
     RealFiles().sync_folder(folder)
 
 
-def rotate_folder(folder: Path, keyring: Keyring) -> None:
-    """Write all files again with the newest key of `keyring`, and drop its others. Raises as `encrypt_folder`."""
+def rotate_folder(folder: Path, keyring: Keyring, masters: Sequence[MasterKey], now: datetime) -> bytes:
+    """Write all files again with a new data key, drop the others, and return its id. Raises as `encrypt_folder`."""
+    if len(keyring.data_keys.keys) >= DATA_KEYS:
+        keyring = _keep_newest(folder, keyring)
+    keyring = keyring.with_new_key(masters, now)
     store_keyring(folder, keyring)
+    return _keep_newest(folder, keyring).data_keys.newest.stored.key_id
+
+
+def _keep_newest(folder: Path, keyring: Keyring) -> Keyring:
     encrypt_folder(folder, keyring)
     store_keyring(folder, keyring.with_newest_only())
+    return keyring.with_newest_only()
 
 
 def _convert_files(folder: Path, keys: DataKeys, target: DataKey | None, on_damage: OnDamage | None = None) -> None:
+    convert_journal(RealFiles(), folder / JOURNAL_NAME, keys, target=target)
     convert_databases(folder, keys, target=target, on_damage=on_damage)

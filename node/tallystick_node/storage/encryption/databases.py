@@ -29,13 +29,13 @@ from tallystick_node.storage.sqlite import sqlcipher_failures, translate
 
 __all__ = ["convert_database", "convert_databases", "database_key", "encrypted_databases", "is_encrypted_database"]
 
-_DATABASES: Final = ("state.db", "state.db.next", "contexts/contexts.db")
-_KEPT: Final = ("state.db.damaged*", "contexts/contexts.db.damaged*", "contexts/aside/*")
+DATABASE_NAMES: Final = ("state.db", "state.db.next", "contexts/contexts.db")
+KEPT_PATTERNS: Final = ("state.db.damaged*", "contexts/contexts.db.damaged*", "contexts/aside/*")
 _LEFT_BY_CRASH: Final = (
     "state.db.incoming-*",
     "state.db.export-*",
     "contexts.db.export-*",
-    *(pattern + _sqlcipher.CONVERTING_SUFFIX for pattern in _KEPT),
+    *(pattern + _sqlcipher.CONVERTING_SUFFIX for pattern in KEPT_PATTERNS),
 )
 
 
@@ -145,7 +145,7 @@ def convert_databases(
         KeysError: a database has none of the keys. No file has changed.
         StorageError, OSError: as `convert_database`.
     """
-    sources = {folder / name: _key(folder / name, data_keys) for name in _DATABASES}
+    sources = {folder / name: _key(folder / name, data_keys) for name in DATABASE_NAMES}
     for pattern in _LEFT_BY_CRASH:
         for path in folder.glob(pattern):
             path.unlink()
@@ -156,7 +156,7 @@ def convert_databases(
             if on_damage is None:
                 raise
             on_damage(error)
-    for pattern in _KEPT:
+    for pattern in KEPT_PATTERNS:
         for path in sorted(folder.glob(pattern)):
             if not _has_encrypted_frames(path, target):
                 convert_kept_file(path, data_keys, target)

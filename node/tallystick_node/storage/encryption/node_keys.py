@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from tallystick_node.storage.encryption.conversion import store_keyring
+from tallystick_node.storage.encryption.conversion import has_copy_of_keyring, store_keyring
 from tallystick_node.storage.encryption.database_keys import check_sqlcipher
 from tallystick_node.storage.encryption.errors import NoKeyError
 from tallystick_node.storage.encryption.folder import check_files, check_unchanged, find_keyring
@@ -66,7 +66,10 @@ class NodeKeys:
             return None
         check_unchanged(self._folder, self._stored)
         keyring, stored = self._keyring, self._stored
-        if keyring and stored and stored.data_keys != tuple(key.stored for key in keyring.data_keys.keys):
+        if keyring is None or stored is None:
+            return None
+        is_renewed = stored.data_keys != tuple(key.stored for key in keyring.data_keys.keys)
+        if is_renewed or not has_copy_of_keyring(self._folder):
             self._store(keyring)
         return keyring
 
