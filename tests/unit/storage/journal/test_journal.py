@@ -275,3 +275,28 @@ def test_appending_while_a_thread_flushes(tmp_path: Path, seed: int) -> None:
     assert journal.durable_index == len(model)
     assert content(journal).entries == model
     assert content(reopen(journal, tmp_path)).entries == model
+
+
+@pytest.mark.parametrize("more", [[], [4, 5]])
+def test_after_a_requested_segment_all_older_entries_can_be_removed(tmp_path: Path, more: list[int]) -> None:
+    journal = Journal.open(RealFiles(), tmp_path)
+    journal.set_hard_state(2, "n1")
+    fill(journal, [1, 2], term=2)
+    journal.append(3, 2, b"in flight")
+    taken = journal.take_flush()
+    assert taken is not None
+    journal.start_segment()
+    for index in more:
+        journal.append(index, 2, payload(index, 2))
+    journal.write_flush(taken)
+    journal.finish_flush(taken)
+    flush(journal)
+    journal.compact_to(3)
+    fill(journal, [journal.last_index + 1], term=2)
+    found = content(journal)
+    assert (found.base, found.hard_state, len(found.entries)) == ((3, 2), HardState(2, "n1"), len(more) + 1)
+    assert [path.name for path in tmp_path.iterdir()] == ["journal-00000002-00000000000000000004"]
+    journal.close()
+    journal = Journal.open(RealFiles(), tmp_path)
+    assert content(journal) == found
+    journal.close()
