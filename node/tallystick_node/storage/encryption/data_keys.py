@@ -83,7 +83,8 @@ class WrappedKey:
                 except WrongKeyError:
                     continue
                 except KeyUnavailableError as error:
-                    unavailable = error
+                    if not isinstance(error, NoKeyError) or len(masters) == 1:  # else a wrong master key is the cause
+                        unavailable = error
                     continue
                 if hmac.compare_digest(derive(key, "proof", self.key_id), self.proof):
                     return DataKey(key, self)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
 from tallystick._pem import is_encrypted, read_pem
-from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
+from tallystick_node.storage.encryption.errors import KeyUnavailableError, NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.limits import RECOVERY_KEY_MIN_BITS
 from tallystick_node.storage.encryption.master_keys import read_key_file
 
@@ -33,7 +33,7 @@ class RecoveryKey:
 
     def unwrap(self, wrapped: bytes) -> bytes:
         if self._private is None:
-            raise KeyUnavailableError("this is the public half of the recovery key; recovery needs the private one")
+            raise NoKeyError("this is the public half of the recovery key; recovery needs the private one")
         try:
             return self._private.decrypt(wrapped, _OAEP)
         except ValueError:
