@@ -319,7 +319,9 @@ def test_power_cuts_lose_nothing_acknowledged(seed: int, holes: bool) -> None:
         model.check(journal)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize(
+    ("encrypted", "seed"), [*((False, seed) for seed in range(6)), (True, 0), (True, 2)], indirect=["encrypted"]
+)
 def test_like_a_list_over_conflicts_compactions_and_reopenings(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     model = Model()

@@ -244,6 +244,7 @@ def test_a_conversion_creates_no_journal(tmp_path):
 
 
 @pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
 def test_segments_keep_their_owner_when_root_converts_them(tmp_path):
     write(RealFiles(), None, tmp_path)
     for path in tmp_path.iterdir():
