@@ -35,8 +35,10 @@ async def test_a_booked_trip_is_not_booked_again(client):
 async def test_any_error_of_the_store(client):
     for seed in range(5):
         services, failing = Services(), flaky(client, seed=seed, rate=0.1)
-        await book_trip(failing, services, f"trip-{seed}", pause_s=0)
-        print(seed, failing.injected)  # pytest shows it if the test fails
+        try:
+            await book_trip(failing, services, f"trip-{seed}", pause_s=0)
+        finally:
+            print(seed, failing.injected)  # pytest shows it if the test fails
         await assert_booked_once(client, services, f"trip-{seed}")
 
 
