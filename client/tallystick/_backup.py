@@ -24,7 +24,12 @@ STALL_S: Final = 60.0
 
 
 async def stream_backup(
-    calls: Calls, *, with_documents: bool = True, timeout_s: float | None = None
+    calls: Calls,
+    *,
+    with_documents: bool = True,
+    encrypted_only: bool = False,
+    check: bool = True,
+    timeout_s: float | None = None,
 ) -> AsyncGenerator[bytes, None]:
     """Yield the bytes of a backup file in order. The backup is complete only if this ends without an error.
 
@@ -32,13 +37,20 @@ async def stream_backup(
 
     Args:
         with_documents: include the documents of contexts. A node without documents refuses, if the cluster has any.
+        encrypted_only: skip nodes that are not encrypted. Those of older versions send a plain backup nevertheless.
+        check: an encrypted node verifies every row before it sends them.
         timeout_s: how long to look for a node that can make a backup, without the time to make it.
 
     Raises:
         Refused: the node refused; another attempt would not help.
         Unavailable: no node can make a backup now, or the stream failed.
     """
-    request = backup_pb2.BackupRequest(without_documents=not with_documents)
+    request = backup_pb2.BackupRequest(
+        without_documents=not with_documents,
+        reads_encrypted=True,
+        encrypted_only=encrypted_only,
+        without_check=not check,
+    )
     retry = calls.retry(timeout_s)
     while True:
         calls.check_open()

@@ -119,6 +119,7 @@ class NodeParts:
         self._host = host
         self._fail = fail
         self._data = data
+        self._data_key = None if data.data_keys is None else data.data_keys.newest
         self.database = data.database
         self.access = ActiveRules(config.access_admins)
         self._build_consensus(tuning)
@@ -199,7 +200,7 @@ class NodeParts:
         )
         self._retention = RetentionService(log, reads.retention, self.time.unix_ms, lambda: replica.version)
         self._log_reader = LogReader(log, reads)
-        archives = open_archives(config.archives, self._host.files, config.node_id)
+        archives = open_archives(config.archives, self._host.files, config.node_id, self._data_key)
         archiving = ArchiveWriter(archives, PayloadFiles(log, reads.payloads))
         self.retention_task = RetentionTask(
             self._log_reader,
@@ -385,6 +386,7 @@ class NodeParts:
             has_contexts=lambda: bool(self._registry.all_documents().items),
             fetch_edits=self.contexts.fetch_edits,
             size_bytes=lambda: database.size_bytes + (documents.stat().st_size if documents.exists() else 0),
+            data_key=self._data_key,
         )
         backups = Backups(self._config, self._host, self._log, sources, self.time.unix_ms)
         return BackupServicer(backups, at_once=BACKUPS_AT_ONCE, stall_s=BACKUP_STALL_S)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atallystick/v1/backup.proto\x12\rtallystick.v1\"*\n\rBackupRequest\x12\x19\n\x11without_documents\x18\x01 \x01(\x08\"\x1a\n\nBackupPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32T\n\rBackupService\x12\x43\n\x06\x42\x61\x63kup\x12\x1c.tallystick.v1.BackupRequest\x1a\x19.tallystick.v1.BackupPart0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atallystick/v1/backup.proto\x12\rtallystick.v1\"r\n\rBackupRequest\x12\x19\n\x11without_documents\x18\x01 \x01(\x08\x12\x17\n\x0freads_encrypted\x18\x02 \x01(\x08\x12\x16\n\x0e\x65ncrypted_only\x18\x03 \x01(\x08\x12\x15\n\rwithout_check\x18\x04 \x01(\x08\"\x1a\n\nBackupPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32T\n\rBackupService\x12\x43\n\x06\x42\x61\x63kup\x12\x1c.tallystick.v1.BackupRequest\x1a\x19.tallystick.v1.BackupPart0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,9 +32,9 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.v1.backup_pb2', 
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BACKUPREQUEST']._serialized_start=45
-  _globals['_BACKUPREQUEST']._serialized_end=87
-  _globals['_BACKUPPART']._serialized_start=89
-  _globals['_BACKUPPART']._serialized_end=115
-  _globals['_BACKUPSERVICE']._serialized_start=117
-  _globals['_BACKUPSERVICE']._serialized_end=201
+  _globals['_BACKUPREQUEST']._serialized_end=159
+  _globals['_BACKUPPART']._serialized_start=161
+  _globals['_BACKUPPART']._serialized_end=187
+  _globals['_BACKUPSERVICE']._serialized_start=189
+  _globals['_BACKUPSERVICE']._serialized_end=273
 # @@protoc_insertion_point(module_scope)

@@ -21,16 +21,28 @@ class BackupRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WITHOUT_DOCUMENTS_FIELD_NUMBER: _builtins.int
+    READS_ENCRYPTED_FIELD_NUMBER: _builtins.int
+    ENCRYPTED_ONLY_FIELD_NUMBER: _builtins.int
+    WITHOUT_CHECK_FIELD_NUMBER: _builtins.int
     without_documents: _builtins.bool
     """Omit the documents of contexts. Required if the cluster has contexts and this node stores no documents."""
+    reads_encrypted: _builtins.bool
+    """The caller knows format 2 of the file, in which an encrypted node sends it. That node refuses other callers."""
+    encrypted_only: _builtins.bool
+    """A node that is not encrypted answers UNAVAILABLE. Older nodes ignore this: check the format of the file too."""
+    without_check: _builtins.bool
+    """An encrypted node doesn't verify every row of its copies before it sends them."""
     def __init__(
         self,
         *,
         without_documents: _builtins.bool = ...,
+        reads_encrypted: _builtins.bool = ...,
+        encrypted_only: _builtins.bool = ...,
+        without_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["without_documents", b"without_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encrypted_only", b"encrypted_only", "reads_encrypted", b"reads_encrypted", "without_check", b"without_check", "without_documents", b"without_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import grpc
 
-from tallystick.errors import Overloaded, Reason, TallystickError, Unavailable
+from tallystick.errors import Invalid, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.v1 import backup_pb2, backup_pb2_grpc
 from tallystick_node.api import calls
 from tallystick_node.api.calls import Context
@@ -21,8 +21,12 @@ from tallystick_node.api.calls import Context
 class BackupSource(Protocol):
     """Creates backups."""
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether its backups are encrypted."""
+
     def open(
-        self, timeout_s: float, /, *, with_documents: bool
+        self, timeout_s: float, /, *, with_documents: bool, check: bool
     ) -> AbstractAsyncContextManager[AsyncGenerator[bytes, None]]:
         """Open the parts of a backup file. Leaving the context removes the temporary copies."""
 
@@ -46,12 +50,19 @@ class BackupServicer(backup_pb2_grpc.BackupServiceServicer):
     ) -> None:
         """Send a backup."""
         try:
+            self._check_format(request)
             with self._turn():
-                await self._send(context, with_documents=not request.without_documents)
+                await self._send(context, request)
         except TallystickError as error:
             await calls.abort(context, error)
         except Exception:  # noqa: BLE001 - nothing may pass the border as it is
             await calls.abort(context, calls.bug())
+
+    def _check_format(self, request: backup_pb2.BackupRequest) -> None:
+        if self._source.is_encrypted and not request.reads_encrypted:
+            raise Invalid("this node makes encrypted backups, which the caller cannot read: upgrade `tallystick` there")
+        if request.encrypted_only and not self._source.is_encrypted:
+            raise Unavailable("this node is not encrypted, and its backup would be plain", reason=Reason.BEHIND)
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -63,8 +74,10 @@ class BackupServicer(backup_pb2_grpc.BackupServiceServicer):
         finally:
             self._in_flight -= 1
 
-    async def _send(self, context: Context, *, with_documents: bool) -> None:
-        opened = self._source.open(calls.MAX_TIMEOUT_S, with_documents=with_documents)
+    async def _send(self, context: Context, request: backup_pb2.BackupRequest) -> None:
+        opened = self._source.open(
+            calls.MAX_TIMEOUT_S, with_documents=not request.without_documents, check=not request.without_check
+        )
         async with opened as backup, aclosing(backup) as parts:
             async for part in parts:
                 try:

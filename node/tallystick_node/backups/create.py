@@ -5,6 +5,7 @@
 - A backup contains everything that was acknowledged before it began. For this, the node first catches up with the log,
   and fetches edits of documents that only other nodes have.
 - The copies are in the data folder while they are sent. If the node crashes, its next start removes them.
+- An encrypted node sends its encrypted copies as they are. It verifies their rows, since the receiver has no key.
 """
 
 from __future__ import annotations
@@ -12,27 +13,31 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+import threading
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from tallystick import __version__
-from tallystick.errors import Overloaded, Reason, TallystickError, Unavailable
+from tallystick.errors import Corrupt, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.backups import file
 from tallystick_node.backups.limits import BACKUP_COPY_S, BACKUP_EDITS_S
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members, decode_members
+from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.interfaces import DocumentWorker
 from tallystick_node.host import Host
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.snapshots.source import SnapshotCopies
+from tallystick_node.storage.encryption.data_keys import DataKey
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
 from tallystick_node.storage.state.install import DOCUMENTS_EXPORT_PREFIX
 from tallystick_node.storage.state.meta import load_members, load_meta
 from tallystick_node.storage.state.sql_schema import open_read_only
+from tallystick_node.storage.state.verify import verify
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +55,7 @@ class Sources:
         has_contexts: returns whether the state contains any context.
         fetch_edits: fetches edits of documents that only other nodes have, within a timeout in seconds.
         size_bytes: returns the approximate size of state and documents on disk.
+        data_key: the key that the copies get; None if they are plain.
     """
 
     copies: SnapshotCopies
@@ -57,6 +63,7 @@ class Sources:
     has_contexts: Callable[[], bool]
     fetch_edits: Callable[[float], Awaitable[None]]
     size_bytes: Callable[[], int]
+    data_key: DataKey | None = None
 
 
 class Backups:
@@ -72,19 +79,26 @@ class Backups:
         self._sources = sources
         self._numbers = itertools.count(1)
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the backups are encrypted."""
+        return self._sources.data_key is not None
+
     @asynccontextmanager
     async def open(
-        self, timeout_s: float, *, with_documents: bool = True
+        self, timeout_s: float, *, with_documents: bool = True, check: bool = True
     ) -> AsyncIterator[AsyncGenerator[bytes, None]]:
         """Open a backup, with everything acknowledged before this call, as an iterator of its parts.
 
         Args:
             timeout_s: maximum time to catch up with the log.
             with_documents: whether to include the documents of contexts.
+            check: whether an encrypted node verifies every row of the copies.
 
         Raises:
             Unavailable: NO_LEADER, BEHIND or WORKER_DOWN; this node cannot copy everything that was acknowledged.
             Overloaded: DISK_FULL, there is no space for the copies.
+            Corrupt: the check found damage.
         """
         begun_unix_ms = self._unix_ms()
         await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
@@ -102,10 +116,12 @@ class Backups:
                 async with self._sources.copies.open(0) as state:
                     limit.reschedule(None)
                     files[file.STATE_NAME] = state.path
+                    if check and self.is_encrypted:
+                        await self._check(files)
                     info = await asyncio.to_thread(self._describe, state.path, begun_unix_ms)
                     extra = {"event": "backup_sending", "position": info.position, "size_bytes": _size(files)}
                     log.info("sending a backup", extra=extra)
-                    yield _send(info, files)
+                    yield _send(file.write_backup(info, files, self._sources.data_key))
         except DiskFullError as error:
             raise _disk_full_error() from error
         except TimeoutError as error:
@@ -118,6 +134,15 @@ class Backups:
         finally:
             if file.DOCUMENTS_NAME in files:
                 _remove(files[file.DOCUMENTS_NAME])
+
+    async def _check(self, files: dict[str, Path]) -> None:
+        stop = threading.Event()
+        try:
+            await asyncio.to_thread(_check_rows, files, stop.is_set)
+        except DatabaseDamagedError as error:
+            raise Corrupt(f"node {self._config.node_id} has damaged data, use another node: {error}") from error
+        finally:
+            stop.set()
 
     def _check_space(self) -> None:
         """Refuse a backup whose copies would use the disk reserve, because the node would then refuse writes."""
@@ -162,9 +187,15 @@ class Backups:
         )
 
 
-async def _send(info: file.BackupInfo, files: dict[str, Path]) -> AsyncGenerator[bytes, None]:
+def _check_rows(files: dict[str, Path], should_stop: Callable[[], bool]) -> None:
+    if file.DOCUMENTS_NAME in files:
+        check_copy(files[file.DOCUMENTS_NAME])
+    with closing(open_read_only(files[file.STATE_NAME])) as sql, sql.interruptible(should_stop):
+        verify(sql)
+
+
+async def _send(parts: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
     """Yield the parts of a backup file, read in a thread."""
-    parts = file.write_backup(info, files)
     while part := await asyncio.to_thread(next, parts, b""):
         yield part
 

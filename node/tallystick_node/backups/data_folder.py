@@ -21,6 +21,7 @@ from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
 from tallystick_node.encoding.errors import WireError
 from tallystick_node.services.applier import apply_journal
+from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.errors import DataFolderInUseError, StorageError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import IDENTITY_NAME, LOCK_NAME
@@ -49,10 +50,11 @@ def cluster_of(source: Path) -> str:
     return str(found.get("cluster_id", "")) if isinstance(found, dict) else ""
 
 
-def copy_data(source: Path, folder: Path) -> None:
+def copy_data(source: Path, folder: Path, data_keys: DataKeys | None) -> None:
     """Copy state, journal and documents of a stopped node into an empty folder, and apply the journal to the state.
 
-    `folder` then has `state.db` and, if there are documents, `contexts.db`.
+    `folder` then has `state.db` and, if there are documents, `contexts.db`. They keep the source's `data_keys`, for
+    which the caller opens `encrypted_databases`.
 
     Raises:
         DataFolderInUseError: the node is running.
@@ -68,7 +70,7 @@ def copy_data(source: Path, folder: Path) -> None:
     if (folder / DOCUMENTS_NAME).exists():
         with closing(SqliteConnection(folder / DOCUMENTS_NAME, busy_timeout_s=0)) as sql:
             sql.rows("PRAGMA wal_checkpoint(TRUNCATE)")  # move the write-ahead log into the file
-    with closing(Journal.open(RealFiles(), folder / JOURNAL_NAME)) as journal:
+    with closing(Journal.open(RealFiles(), folder / JOURNAL_NAME, data_keys=data_keys)) as journal:
         finish_interrupted_install(folder, journal)
         with closing(Database.open(folder / STATE_NAME)) as database:
             _apply(source, journal, database)

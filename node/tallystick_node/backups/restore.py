@@ -1,13 +1,14 @@
 """Restores a backup, or the data folder of a stopped node, into a new data folder of a new cluster.
 
     restoring/       files are created and verified here, then moved
-    state.db, contexts/, journal/
+    state.db, contexts/, journal/, keyring.json
     identity.json    written last: `serve` refuses a folder without it, and a restore can be repeated there
 
 - All nodes of a restored cluster must have the same state, members and log index. The random part of these comes from
   one `RestoreId`.
 - The old cluster continued after the backup, and clients remember that. So the new cluster never reuses an id:
   revisions have another group, writer ids of documents start far higher, and update logs have new names.
+- The databases keep the keys of the source while they are prepared, and are then converted from key to key.
 """
 
 from __future__ import annotations
@@ -23,14 +24,20 @@ from typing import Final
 from tallystick_node.backups import file
 from tallystick_node.backups.access import KeptAccess, RestoredAccess, restored_document
 from tallystick_node.backups.data_folder import JOURNAL_NAME, cluster_of, copy_data
+from tallystick_node.backups.keys import RestoreKeys, restore_keys
 from tallystick_node.consensus.members import FIRST_GROUP, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
 from tallystick_node.core.context_types import AllocateWriters, StartEpoch, WriterIdsResult
+from tallystick_node.storage.encryption.conversion import store_keyring
+from tallystick_node.storage.encryption.data_keys import DataKeys
+from tallystick_node.storage.encryption.databases import convert_database, database_key, encrypted_databases
+from tallystick_node.storage.encryption.keyring import KEYRING_NAME, OLD_SUFFIX
 from tallystick_node.storage.errors import StorageError, WrongDataFolderError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import IDENTITY_NAME, LOCK_NAME, bind_folder, lock_folder
+from tallystick_node.storage.journal.conversion import convert_journal
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.replaced_folder import is_of_audit
 from tallystick_node.storage.state.database import Database
@@ -42,7 +49,8 @@ UNFINISHED_NAME: Final = "restoring"
 NAMESPACE: Final = "default"
 ACTOR: Final = "restore"
 
-_MADE: Final = (UNFINISHED_NAME, STATE_NAME, JOURNAL_NAME, DOCUMENTS_FOLDER)
+_MADE_FILES: Final = (STATE_NAME, KEYRING_NAME, KEYRING_NAME + OLD_SUFFIX, f"{IDENTITY_NAME}.new")
+_MADE_FOLDERS: Final = (JOURNAL_NAME, DOCUMENTS_FOLDER, UNFINISHED_NAME)
 _NOT_DATA: Final = frozenset({LOCK_NAME, "lost+found"})
 _DIGEST_BYTES: Final = 4
 _WRITERS_BEYOND: Final = 2**41
@@ -113,6 +121,7 @@ def restore(
     node_id: str,
     members: Members,
     kept: KeptAccess = KeptAccess.WITHOUT_TOKENS,
+    keys: RestoreKeys | None = None,
 ) -> Restored:
     """Make `folder` the data folder of a node with all data of `source`.
 
@@ -120,12 +129,14 @@ def restore(
         source: a backup file, or the data folder of a stopped node.
         members: members of the restored cluster. Their version and group are ignored.
         kept: the part of the access rules that it gets.
+        keys: without them, source and folder are plain.
 
     Raises:
         WrongDataFolderError: `folder` contains data, the source has the same cluster id, or it does not match
             `restore_id`.
         DataFolderInUseError: a node is running on the folder or on the source.
         BackupDamagedError, DatabaseDamagedError, JournalDamagedError: the source is damaged; nothing was restored.
+        WouldDecryptError: the source is encrypted, and `keys` is missing.
         OSError: the disk is full.
     """
     old_cluster_id = cluster_of(source) if source.is_dir() else file.read_info(source).cluster_id
@@ -134,19 +145,20 @@ def restore(
             f"the backup is of cluster {cluster_id}: a restored cluster needs another id, or nodes of "
             f"the old one could join it. Set cluster_id to {cluster_id}-2, for example"
         )
+    keys = keys or restore_keys(source)
     with lock_folder(folder):
         _clear(folder)
         making = folder / UNFINISHED_NAME
         making.mkdir(mode=0o700)
         finished = False
         try:
-            if source.is_dir():
-                copy_data(source, making)
-            else:
-                file.unpack(source, making)
-            restored = _prepare(source, making, restore_id, cluster_id, members, kept)
+            with encrypted_databases(making, keys.source):
+                _copy(source, making, keys.source)
+                restored = _prepare(source, making, restore_id, cluster_id, members, kept)
+            _convert(making, keys)
             _move(making, folder)
-            bind_folder(folder, cluster_id=cluster_id, node_id=node_id)
+            keyring_id = "" if keys.target is None else keys.target.keyring_id
+            bind_folder(folder, cluster_id=cluster_id, node_id=node_id, keyring_id=keyring_id)
             finished = True
         finally:
             if not finished and not (folder / IDENTITY_NAME).exists():
@@ -155,17 +167,53 @@ def restore(
     return replace(restored, old_cluster_id=old_cluster_id)
 
 
-def check(source: Path, folder: Path) -> file.BackupInfo:
+def check(source: Path, folder: Path, data_keys: DataKeys | None = None) -> file.BackupInfo:
     """Verify a backup file completely. It is extracted into `folder`, which must be empty. Raises as `restore`."""
-    info = file.unpack(source, folder)
-    _verify(folder)
+    info = file.unpack(source, folder, None if data_keys is None else data_keys.newest)
+    with encrypted_databases(folder, data_keys):
+        _verify(folder)
     return info
+
+
+def write_plain(source: Path, folder: Path, data_keys: DataKeys) -> Iterator[bytes]:
+    """Verify an encrypted backup in an empty folder, and return the parts of a plain one. Raises as `restore`."""
+    info = check(source, folder, data_keys)
+    _convert_databases(folder, data_keys, None)
+    return file.write_backup(info, {path.name: path for path in _databases(folder)})
+
+
+def _copy(source: Path, making: Path, data_keys: DataKeys | None) -> None:
+    if source.is_dir():
+        copy_data(source, making, data_keys)
+    else:
+        file.unpack(source, making, None if data_keys is None else data_keys.newest)
+
+
+def _convert(making: Path, keys: RestoreKeys) -> None:
+    """Give the prepared files the keys of the new folder. The journal has no entries yet."""
+    target = None if keys.target is None else keys.target.data_keys
+    if keys.source is not None or target is not None:
+        _convert_databases(making, keys.source, target)
+    if keys.target is not None:
+        convert_journal(RealFiles(), making / JOURNAL_NAME, None, target=keys.target.data_keys.newest)
+        store_keyring(making, keys.target)
+
+
+def _convert_databases(folder: Path, source: DataKeys | None, target: DataKeys | None) -> None:
+    for path in _databases(folder):
+        with encrypted_databases(folder, source):
+            key = database_key(path)
+        convert_database(path, key, None if target is None else target.newest.file_key("database"))
+
+
+def _databases(folder: Path) -> list[Path]:
+    return [folder / name for name in (file.DOCUMENTS_NAME, file.STATE_NAME) if (folder / name).exists()]
 
 
 def _clear(folder: Path) -> None:
     """Remove what an interrupted restore left, and refuse a folder with other data."""
     names = {path.name for path in folder.iterdir() if not is_of_audit(path.name)} - _NOT_DATA
-    if UNFINISHED_NAME in names and IDENTITY_NAME not in names and names <= {*_MADE, f"{IDENTITY_NAME}.new"}:
+    if UNFINISHED_NAME in names and IDENTITY_NAME not in names and names <= {*_MADE_FILES, *_MADE_FOLDERS}:
         _remove_restored(folder)
     elif names:
         raise WrongDataFolderError(f"{folder} is not empty, it contains {sorted(names)[0]}: restore into a new folder")
@@ -173,9 +221,9 @@ def _clear(folder: Path) -> None:
 
 def _remove_restored(folder: Path) -> None:
     """Remove restored files. The folder that marks an unfinished restore is removed last."""
-    for name in (STATE_NAME, f"{IDENTITY_NAME}.new"):
+    for name in _MADE_FILES:
         (folder / name).unlink(missing_ok=True)
-    for name in (JOURNAL_NAME, DOCUMENTS_FOLDER, UNFINISHED_NAME):
+    for name in _MADE_FOLDERS:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder / name)
 

@@ -21,16 +21,21 @@ from tallystick._backup import stream_backup
 from tallystick._private_files import open_private
 from tallystick._system import sync_file
 from tallystick.errors import NoLeader
-from tallystick_node.backups.file import BackupInfo, read_info
+from tallystick_node.backups.file import BackupInfo, read_info, unpack
+from tallystick_node.backups.keys import source_keys
 from tallystick_node.backups.repository import BackupFolder, BackupName, BackupRepository
 from tallystick_node.backups.restore import check
 from tallystick_node.cli.backup_places import find_repository
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.keys.file_keys import with_store_keys
+from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import clock, size, write_json
 from tallystick_node.cli.printable import printable
 from tallystick_node.cli.serve import storage_exit_code
 from tallystick_node.cli.units import read_duration
+from tallystick_node.storage.encryption.errors import NoKeyError
+from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.files import RealFiles
 
@@ -46,6 +51,7 @@ _WITHOUT_MAJORITY = (
 @click.option("--overwrite", is_flag=True, help="Overwrite the file if it exists.")
 @click.option("--check/--no-check", default=True, help="Verify the backup afterwards. Needs as much free space again.")
 @click.option("--no-documents", is_flag=True, help="Leave out shared documents, if no node has contexts enabled.")
+@click.option("--require-encryption", is_flag=True, help="Take the backup only from an encrypted node.")
 @click.option(
     "--remove-older-than",
     "max_age_s",
@@ -55,7 +61,14 @@ _WITHOUT_MAJORITY = (
 )
 @connection_options
 def backup(
-    connection: Connection, target: str, max_age_s: int, *, overwrite: bool, check: bool, no_documents: bool
+    connection: Connection,
+    target: str,
+    max_age_s: int,
+    *,
+    overwrite: bool,
+    check: bool,
+    no_documents: bool,
+    require_encryption: bool,
 ) -> None:
     """Back up a running cluster.
 
@@ -64,6 +77,8 @@ def backup(
 
     In an existing FOLDER or a bucket it is named by cluster and time: prod-20260131T120000Z.tar. A backup for a bucket
     is written to TMPDIR first.
+
+    An encrypted node verifies and encrypts its backup itself: this command needs no key.
 
     `tallystick restore` creates a new cluster from it.
     """
@@ -77,7 +92,11 @@ def backup(
     with _work_file(target, repository) as file:
         try:
             with _partial(file) as (partial, out):
-                asyncio.run(_receive(connection, out, with_documents=not no_documents))
+                asyncio.run(
+                    _receive(
+                        connection, out, with_documents=not no_documents, encrypted_only=require_encryption, check=check
+                    )
+                )
                 info = _check_partial(partial) if check else read_info(partial)
                 size_bytes = partial.stat().st_size
                 name = BackupName.of(info)
@@ -101,27 +120,32 @@ def backup(
 
 @click.command("backup")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--checksums-only", is_flag=True, help="Check only that the file is complete. Needs no key and no space.")
 @click.option("--json", "as_json", is_flag=True, help="JSON output, for programs.")
-def verify_backup(file: Path, *, as_json: bool) -> None:
+@key_options
+def verify_backup(file: Path, masters: list[MasterKey], *, checksums_only: bool, as_json: bool) -> None:
     """Verify every row of a backup, without a node.
 
-    The backup is unpacked next to FILE, which needs free space.
+    The backup is unpacked next to FILE, which needs free space. An encrypted one needs a key, and stays encrypted.
     """
     try:
-        info = check_backup(file)
-    except StorageError as error:
-        raise CliError(str(error), storage_exit_code(error)) from error
+        info = unpack(file, None) if checksums_only else check_backup(file, with_store_keys(masters))
+    except NoKeyError as error:
+        raise CliError(
+            str(error), ExitCode.USAGE, "Add --encryption-key, --recovery-key or --checksums-only."
+        ) from error
     show(str(file), info, file.stat().st_size, as_json=as_json)
 
 
-def check_backup(path: Path) -> BackupInfo:
+def check_backup(path: Path, masters: Sequence[MasterKey] = ()) -> BackupInfo:
     """Verify a backup, with temporary copies in the same folder.
 
     Raises:
-        StorageError: it is damaged.
+        StorageError: it is damaged, or no key fits.
     """
+    data_keys = source_keys(path, masters)
     with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as folder:
-        return check(path, Path(folder))
+        return check(path, Path(folder), data_keys)
 
 
 def show(
@@ -141,11 +165,13 @@ def show(
                 "time": time,
                 "version": info.version,
                 "members": list(info.members),
+                "encrypted": info.data_key is not None,
                 **({} if removed is None else {"removed": list(removed)}),
             }
         )
         return
-    click.echo(printable(f"{location}: cluster {info.cluster_id} at revision {revision}, {time}, {size(size_bytes)}"))
+    about = f"{time}, {size(size_bytes)}" + ("" if info.data_key is None else ", encrypted")
+    click.echo(printable(f"{location}: cluster {info.cluster_id} at revision {revision}, {about}"))
     for each in removed or ():
         click.echo(printable(f"removed {each}"))
 
@@ -172,6 +198,8 @@ def _remove_older(repository: BackupRepository, name: BackupName, max_age_s: int
 
 def _check_partial(path: Path) -> BackupInfo:
     """Verify a backup that this process has locked, in a folder that the next backup removes after a crash."""
+    if read_info(path).data_key is not None:  # the node has verified the rows
+        return unpack(path, None)
     folder = path.with_name(f"{path.name}.check")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
@@ -186,12 +214,17 @@ def _refuse_existing(file: Path, *, overwrite: bool) -> None:
         raise CliError(f"{file} exists", ExitCode.REFUSED, "Choose another name, or add --overwrite.")
 
 
-async def _receive(connection: Connection, out: IO[bytes], *, with_documents: bool) -> None:
+async def _receive(
+    connection: Connection, out: IO[bytes], *, with_documents: bool, encrypted_only: bool, check: bool
+) -> None:
     size_bytes = reported_bytes = 0
     async with connection.open() as client:
         calls = client._calls  # noqa: SLF001 - the command line is one project with the client
-        async with aclosing(stream_backup(calls, with_documents=with_documents)) as parts:
+        parts = stream_backup(calls, with_documents=with_documents, encrypted_only=encrypted_only, check=check)
+        async with aclosing(parts):
             async for part in parts:
+                if encrypted_only and not size_bytes and read_info(Path("the backup"), part).data_key is None:
+                    raise CliError("a node of an older version sent a plain backup", ExitCode.REFUSED, "Upgrade it.")
                 out.write(part)
                 size_bytes += len(part)
                 if sys.stderr.isatty() and size_bytes - reported_bytes > _REPORT_EVERY_BYTES:

@@ -19,10 +19,14 @@ from tallystick.errors import Unavailable
 from tallystick.v1.maintenance_pb2 import CompactFilesRequest, CompactFilesResponse
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode
+from tallystick_node.cli.keys.file_keys import with_store_keys
+from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.printable import printable
 from tallystick_node.cli.serve import storage_exit_code
 from tallystick_node.cli.units import duration, read_duration
+from tallystick_node.storage.encryption.folder import open_stopped_folder
+from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.errors import DataFolderInUseError, StorageError
 
 _POLL_S: Final = 0.1
@@ -40,12 +44,15 @@ _VERSION: Final = 2
     "--wait", "wait_s", default="1h", show_default=True, callback=read_duration, metavar="DURATION",
     help="Maximum time to wait for each node.",
 )  # fmt: skip
+@key_options
 @connection_options
-def compact_files(connection: Connection, nodes: tuple[str, ...], data_folder: Path | None, wait_s: int) -> None:
+def compact_files(
+    connection: Connection, nodes: tuple[str, ...], data_folder: Path | None, wait_s: int, masters: list[MasterKey]
+) -> None:
     """Give the disk space of removed data back, one node at a time.
 
     Compacts the databases of NODES, by default of all, the leader last. A node does not serve meanwhile, and needs free
-    space for the data that remains.
+    space for the data that remains. Only an encrypted folder needs a key.
     """
     folder = data_folder or folder_from(connection.endpoints)
     if folder is None:
@@ -56,7 +63,7 @@ def compact_files(connection: Connection, nodes: tuple[str, ...], data_folder: P
     from tallystick_node.file_compaction import compact_folder  # imported here, since only folders need the storage
 
     try:
-        with _data_of(folder) as data:
+        with _data_of(folder) as data, open_stopped_folder(data, with_store_keys(masters), lock=False):
             _show(connection, "folder", str(folder), *compact_folder(data))
     except StorageError as error:
         raise CliError(str(error), storage_exit_code(error)) from error

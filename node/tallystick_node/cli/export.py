@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
-import tempfile
-from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, suppress
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO
+from typing import TYPE_CHECKING
 
 import click
 
-from tallystick._system import sync_file
+from tallystick import Client
+from tallystick.errors import TallystickError
 from tallystick.history.export import export
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.branches import branch_option
@@ -21,8 +20,13 @@ from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.printable import printable
+from tallystick_node.cli.whole_file import replacing
+
+if TYPE_CHECKING:
+    from tallystick_node.storage.encryption.encrypted_file import Encryptor
 
 _REPORT_EVERY_BYTES = 1024 * 1024
+_STATUS_S = 1.0
 
 
 def _load_sign(key: Path) -> Sign:
@@ -30,6 +34,18 @@ def _load_sign(key: Path) -> Sign:
     from tallystick_node.cli.signing_keys import load_sign
 
     return load_sign(key)
+
+
+def _encryptor(encryption_key: str | None, recovery_file: str | None) -> Encryptor:
+    # imported here for the same reason
+    from tallystick_node.cli.keys.options import master_key, recovery_key, storage_failures
+    from tallystick_node.storage.encryption.data_keys import DataKey
+    from tallystick_node.storage.encryption.encrypted_file import Encryptor
+
+    with storage_failures():
+        masters = [] if encryption_key is None else [master_key("--encryption-key", encryption_key)]
+        masters += [] if recovery_file is None else [recovery_key(recovery_file)]
+        return Encryptor(DataKey.new(masters, datetime.now(UTC)))
 
 
 @click.command("export")
@@ -41,55 +57,77 @@ def _load_sign(key: Path) -> Sign:
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="PEM file of an Ed25519 private key to sign with.",
 )
+@click.option(
+    "--encryption-key",
+    metavar="SOURCE",
+    envvar="TALLYSTICK_ENCRYPTION_KEY",
+    help="Encrypt the file with this master key, such as file:master.key.",
+)
+@click.option(
+    "--recovery-key",
+    "recovery_file",
+    metavar="FILE",
+    envvar="TALLYSTICK_RECOVERY_KEY",
+    help="Encrypt the file with this recovery key. Its public half is enough.",
+)
 @click.option("--overwrite", is_flag=True, help="Overwrite the file if it exists.")
 @branch_option
 @connection_options
 def export_log(
-    connection: Connection, name: str, branch: str, file: Path, key: Path | None, *, overwrite: bool
+    connection: Connection,
+    name: str,
+    branch: str,
+    file: Path,
+    key: Path | None,
+    *,
+    encryption_key: str | None,
+    recovery_file: str | None,
+    overwrite: bool,
 ) -> None:
     """Export an agent's log to a file.
 
-    `tallystick verify export` checks it without a cluster. FILE appears only when it is complete.
+    `tallystick verify export` checks it without a cluster. FILE appears only when it is complete. It is plain
+    unless a key is given, also if the cluster is encrypted.
     """
     if file.exists() and not overwrite:
         raise CliError(f"{file} exists", ExitCode.REFUSED, "Choose another name, or add --overwrite.")
     sign = _load_sign(key) if key is not None else None
-    lines, size_bytes = asyncio.run(_export(connection, name, branch, file, sign))
+    is_plain = encryption_key is None and recovery_file is None
+    encryptor = None if is_plain else _encryptor(encryption_key, recovery_file)
+    lines = asyncio.run(_export(connection, name, branch, file, sign, encryptor))
+    size_bytes = file.stat().st_size
     if connection.as_json:
         write_json({"agent": name, "file": str(file), "records": lines - 2, "size_bytes": size_bytes})
     else:
         click.echo(printable(f"{name}: {lines - 2} records, {size(size_bytes)}, in {file}"))
 
 
-async def _export(connection: Connection, name: str, branch: str, file: Path, sign: Sign | None) -> tuple[int, int]:
+async def _export(
+    connection: Connection, name: str, branch: str, file: Path, sign: Sign | None, encryptor: Encryptor | None
+) -> int:
     lines = size_bytes = reported_bytes = 0
-    with _replacing(file) as out:
+    with replacing(file) as out:
         async with (
             connection.open() as client,
             aclosing(export(client.agent(name, branch=branch), sign=sign)) as written,
         ):
             async for line in written:
-                out.write(line)
+                out.write(line if encryptor is None else encryptor.update(line))
                 lines += 1
                 size_bytes += len(line)
                 if sys.stderr.isatty() and size_bytes - reported_bytes > _REPORT_EVERY_BYTES:
                     reported_bytes = size_bytes
                     click.echo(f"\r\x1b[K{size(size_bytes)}", err=True, nl=False)
-        out.flush()
-        sync_file(out.fileno())
-    return lines, size_bytes
+            if encryptor is None:
+                await _warn_if_encrypted(client, file)
+            else:
+                out.write(encryptor.finish())
+    return lines
 
 
-@contextmanager
-def _replacing(file: Path) -> Iterator[IO[bytes]]:
-    """Open a temporary file in the same folder, which replaces `file` when it is complete."""
-    handle, name = tempfile.mkstemp(prefix=f".{file.name}.", dir=file.parent)
-    written = False
-    try:
-        with os.fdopen(handle, "wb") as out:
-            yield out
-        Path(name).rename(file)
-        written = True
-    finally:
-        if not written:
-            Path(name).unlink()
+async def _warn_if_encrypted(client: Client, file: Path) -> None:
+    with suppress(TallystickError):  # the export is complete
+        answers = await client.statuses(timeout_s=_STATUS_S)
+        if any(each.status is not None and each.status.encryption != "off" for each in answers):
+            warning = f"The cluster is encrypted, but {file} is not: --recovery-key or --encryption-key encrypts it."
+            click.echo(printable(warning), err=True)

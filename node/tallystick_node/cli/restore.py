@@ -20,6 +20,7 @@ from tallystick_node.cli.backup_places import open_source
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.cli.printable import printable
+from tallystick_node.cli.restore_keys import KeyOptions
 from tallystick_node.cli.restored_access import show_access
 from tallystick_node.cli.serve import setting_options, storage_exit_code
 from tallystick_node.cli.store_folder import new_restore_id, restore_store, stopped_data
@@ -60,6 +61,11 @@ class _RestoreIdType(click.ParamType[RestoreId]):
     help="Restore id printed by the restore of the first node; required for each other node.",
 )
 @click.option("--keep-tokens", is_flag=True, help="Keep the tokens of the backup, also those that were revoked later.")
+@click.option(
+    "--backup-key", metavar="SOURCE", help="Master key of BACKUP, if it is not the new node's encryption_key."
+)
+@click.option("--backup-recovery-key", metavar="FILE", help="Private half of the recovery key, which opens BACKUP too.")
+@click.option("--decrypt", is_flag=True, help="Make a plain folder of an encrypted BACKUP.")
 @click.option("--json", "as_json", is_flag=True, help="JSON output, for programs.")
 @click.option(
     "--config",
@@ -81,6 +87,9 @@ def restore(
     store: Path | None,
     *,
     keep_tokens: bool,
+    backup_key: str | None,
+    backup_recovery_key: str | None,
+    decrypt: bool,
     as_json: bool,
     **flags: object,
 ) -> None:
@@ -95,26 +104,30 @@ def restore(
     For a cluster of several nodes, name all with --member and run this for each of them with the same BACKUP.
 
     Access rules are restored without their tokens. A store in a folder gets no rules.
+
+    The folder is encrypted if the settings have encryption_key; that of a store, if TALLYSTICK_STORE_KEY is set.
     """
     if keep_tokens and store is not None:
         raise CliError("a store in a folder has no access rules and no tokens", ExitCode.USAGE, "Remove --keep-tokens.")
     given = {name: value for name, value in flags.items() if value is not None and value != ()}
+    keys = KeyOptions(backup_key, backup_recovery_key, decrypt)
     with open_source(backup) as (location, path), stopped_data(path) as source:
         if store is not None:
-            _restore_store(source, store, given, as_json=as_json)
+            _restore_store(source, store, given, keys, as_json=as_json)
         else:
             config = load(given, os.environ, config_file)
-            restored = _restore_node(source, restore_id, config, keep_tokens=keep_tokens)
+            restored = _restore_node(source, restore_id, config, keys, keep_tokens=keep_tokens)
             _show(restored, config, as_json=as_json)
             if not as_json and restore_id is None:
-                _show_next(location, restored, config, {**given, "config": config_file}, keep_tokens=keep_tokens)
+                options = [*keys.words, *(["--keep-tokens"] if keep_tokens else [])]
+                _show_next(location, restored, config, {**given, "config": config_file}, options)
 
 
-def _restore_store(source: Path, store: Path, given: Mapping[str, object], *, as_json: bool) -> None:
+def _restore_store(source: Path, store: Path, given: Mapping[str, object], keys: KeyOptions, *, as_json: bool) -> None:
     if given:
         raise CliError("--store takes no settings of a node", ExitCode.USAGE, f"Remove {next(_flags(given))}.")
     try:
-        restored = restore_store(source, store)
+        restored = restore_store(source, store, keys.for_store(source))
     except StorageError as error:
         raise CliError(str(error), storage_exit_code(error)) from error
     if as_json:
@@ -124,7 +137,9 @@ def _restore_store(source: Path, store: Path, given: Mapping[str, object], *, as
         show_access(restored.access)
 
 
-def _restore_node(source: Path, restore_id: RestoreId | None, config: NodeConfig, *, keep_tokens: bool) -> Restored:
+def _restore_node(
+    source: Path, restore_id: RestoreId | None, config: NodeConfig, keys: KeyOptions, *, keep_tokens: bool
+) -> Restored:
     if config.join:
         raise CliError(
             "a restored node starts a new cluster, but the setting join is on",
@@ -143,6 +158,7 @@ def _restore_node(source: Path, restore_id: RestoreId | None, config: NodeConfig
             node_id=config.node_id,
             members=members,
             kept=kept,
+            keys=keys.for_node(source, config),
         )
     except StorageError as error:
         raise CliError(str(error), storage_exit_code(error)) from error
@@ -177,7 +193,7 @@ def _content(restored: Restored) -> str:
 
 
 def _show_next(
-    location: str, restored: Restored, config: NodeConfig, given: Mapping[str, object], *, keep_tokens: bool
+    location: str, restored: Restored, config: NodeConfig, given: Mapping[str, object], options: list[str]
 ) -> None:
     """Print the next steps, as commands."""
     others = [member for member in config.members if member.node_id != config.node_id]
@@ -188,7 +204,7 @@ def _show_next(
         own = {"node_id": member.node_id} | {name: endpoint for name, endpoint in endpoints.items() if name in given}
         shared = {name: value for name, value in given.items() if name not in _OWN_SETTINGS}
         words = ["restore", location, "--restore-id", str(restored.id), *_flags({**shared, **own})]
-        words += ["--keep-tokens"] if keep_tokens else []
+        words += options
         click.echo(printable(f"  {shlex.join(['tallystick', *words])}"))
     click.echo(f"\nThen start {'each node' if others else 'the node'} with its settings:")
     click.echo(printable(f"  {shlex.join(['tallystick', 'serve', *_flags(given)])}"))

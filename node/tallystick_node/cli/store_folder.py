@@ -13,6 +13,7 @@ from typing import Final
 from tallystick._folder.files import DATA_NAME, NODE_NAME, data_folder_of, prepare_folder
 from tallystick._folder.lock_file import LockFile, has_clients
 from tallystick_node.backups.access import KeptAccess
+from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError
 from tallystick_node.backups.restore import Restored, RestoreId, restore
 from tallystick_node.cli.child_nodes import LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode
@@ -79,13 +80,16 @@ def restore_nodes(backup: Path, nodes: Sequence[LocalNode], cluster_id: str) -> 
                     members=members,
                     kept=KeptAccess.NOTHING,
                 )
+            except WouldDecryptError as error:
+                advice = "`tallystick dev` has no keys. `tallystick keys open BACKUP OUTPUT` makes a plain backup."
+                raise CliError(str(error), ExitCode.USAGE, advice) from error
             except StorageError as error:
                 raise CliError(str(error), storage_exit_code(error)) from error
             restore_id, access = restored.id, restored.access
     show_access(access)
 
 
-def restore_store(source: Path, folder: Path) -> Restored:
+def restore_store(source: Path, folder: Path, keys: RestoreKeys | None = None) -> Restored:
     """Make a store in a new folder of a backup or a stopped node, without access rules. Raises as `restore`."""
     folder = folder.absolute()
     prepare_folder(folder)
@@ -99,4 +103,5 @@ def restore_store(source: Path, folder: Path) -> Restored:
         node_id=FOLDER_NODE_ID,
         members=members,
         kept=KeptAccess.NOTHING,
+        keys=keys,
     )

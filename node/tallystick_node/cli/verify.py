@@ -25,15 +25,21 @@ import tallystick
 from tallystick import BranchInfo, EndpointStatus, StateDigest
 from tallystick.errors import Compacted, NotFound, TallystickError, Unavailable, Undecided
 from tallystick.history import Chain, beginning
+from tallystick_node.backups.keys import source_keys
 from tallystick_node.cli.backup import verify_backup
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode, Group
+from tallystick_node.cli.keys.file_keys import with_store_keys
+from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import console, pluralize, write_json
 from tallystick_node.cli.printable import printable
 from tallystick_node.cli.store_folder import stopped_data
 from tallystick_node.cli.verify_audit import verify_audit
 from tallystick_node.cli.verify_export import verify_export
-from tallystick_node.storage.errors import IdentityDamagedError, StorageError
+from tallystick_node.storage.encryption.databases import encrypted_databases
+from tallystick_node.storage.encryption.errors import KeysError
+from tallystick_node.storage.encryption.master_keys import MasterKey
+from tallystick_node.storage.errors import IdentityDamagedError, StorageError, UnsuitableLibraryError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import IDENTITY_NAME, stored_cluster_id
 from tallystick_node.storage.journal.recovery import recover_journal
@@ -201,23 +207,30 @@ def _show_progress(text: str) -> None:
 
 @verify.command("folder")
 @click.argument("folder", type=_FOLDER)
-def verify_folder(folder: Path) -> None:
+@key_options
+def verify_folder(folder: Path, masters: list[MasterKey]) -> None:
     """Verify every row and record of a stopped node's data.
 
     FOLDER is its data folder, or a store that no program uses. State and journal are first copied to the folder for
-    temporary files, which needs free space.
+    temporary files, which needs free space. An encrypted folder needs a key, and its copy stays encrypted.
     """
     applied_index = 0
     with stopped_data(folder) as data, _copied(data) as copy:
         try:
             if stored_cluster_id(data) is None:
                 raise IdentityDamagedError(f"{folder} has no {IDENTITY_NAME}: no node can start with it")
+            data_keys = source_keys(data, with_store_keys(masters))
             if (copy / STATE_NAME).exists():
-                with closing(open_sql(copy / STATE_NAME, busy_timeout_s=_BUSY_TIMEOUT_S)) as sql:
+                with (
+                    encrypted_databases(copy, data_keys),
+                    closing(open_sql(copy / STATE_NAME, busy_timeout_s=_BUSY_TIMEOUT_S)) as sql,
+                ):
                     stored.verify(sql)
                     applied_index = load_meta(sql).applied_index
-            replayed, active = recover_journal(RealFiles(), copy / "journal")
+            replayed, active = recover_journal(RealFiles(), copy / "journal", data_keys)
             active.close()
+        except (KeysError, UnsuitableLibraryError):
+            raise
         except StorageError as error:
             raise CliError(str(error).replace(str(copy), str(data)), ExitCode.CORRUPT) from error
     base_index, last_index = replayed.index.base_index, replayed.index.last_index

@@ -29,6 +29,8 @@ from tallystick.history.export_format import LINE_BYTES, ExportedBase, ExportedC
 from tallystick.history.export_reader import ExportReader
 from tallystick_node.cli import signing_keys
 from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.keys.file_keys import FileKeys, is_encrypted_file
+from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.cli.printable import printable
 from tallystick_node.core.editable_state import EditableState
@@ -36,10 +38,13 @@ from tallystick_node.core.json_values import JsonValue, digest_json, json_size, 
 from tallystick_node.core.operations import apply_operation
 from tallystick_node.core.payload_types import CHUNK_ENTRY_BYTES, chunks_of, payload_id
 from tallystick_node.encoding.mutations import decode_mutation
+from tallystick_node.services.retention.archive.encrypted import ENCRYPTED_SUFFIX
 from tallystick_node.services.retention.archive.payload_files import manifest_name
+from tallystick_node.storage.encryption.encrypted_file import EncryptedFileDamagedError
+from tallystick_node.storage.encryption.master_keys import MasterKey
 
 
-def check_payloads(archive: Path, namespace: str, ids: Iterable[bytes]) -> None:
+def check_payloads(archive: Path, namespace: str, ids: Iterable[bytes], keys: FileKeys) -> None:
     """Check that an archive contains these payloads completely.
 
     Raises:
@@ -47,17 +52,20 @@ def check_payloads(archive: Path, namespace: str, ids: Iterable[bytes]) -> None:
     """
     for each in ids:
         manifest = archive / manifest_name(namespace, each)
+        # Leaders with and without a key may each have written a copy.
+        is_encrypted = Path(f"{manifest}{ENCRYPTED_SUFFIX}").exists() and (keys.masters or not manifest.exists())
         try:
-            _check(manifest, each)
-        except OSError as error:
+            _check(manifest, each, keys if is_encrypted else None)
+        except (OSError, EncryptedFileDamagedError) as error:
             raise Corrupt(f"the payload {each.hex()} cannot be read: {error}") from error
 
 
-def _check(manifest: Path, named: bytes) -> None:
-    listed = manifest.read_bytes()
+def _check(manifest: Path, named: bytes, keys: FileKeys | None) -> None:
+    suffix = "" if keys is None else ENCRYPTED_SUFFIX
+    listed = _content(Path(f"{manifest}{suffix}"), keys)
     if len(listed) % CHUNK_ENTRY_BYTES or payload_id(listed) != named:
         raise Corrupt(f"{manifest} does not belong to that payload")
-    parts = _bytes(sorted(manifest.parent.glob(f"{manifest.stem}.[0-9][0-9][0-9][0-9][0-9]")))
+    parts = (_content(file, keys) for file in sorted(manifest.parent.glob(f"{manifest.stem}.{'[0-9]' * 5}{suffix}")))
     rest = b""
     for chunk in chunks_of(listed):
         while len(rest) < chunk.size_bytes and (more := next(parts, b"")):
@@ -69,9 +77,9 @@ def _check(manifest: Path, named: bytes) -> None:
         raise Corrupt(f"the payload {named.hex()} has extra bytes")
 
 
-def _bytes(files: Iterable[Path]) -> Iterator[bytes]:
-    for file in files:
-        yield file.read_bytes()
+def _content(path: Path, keys: FileKeys | None) -> bytes:
+    with path.open("rb") as file:
+        return (file if keys is None else keys.decrypt(file, path)).read()
 
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -143,27 +151,31 @@ class _Histories:
 )
 @click.option("--public-key", type=_FILE, help="PEM file of the public key that must have signed each file.")
 @click.option("--json", "as_json", is_flag=True, help="JSON output, for programs; JSON Lines for several files.")
-def verify_export(files: tuple[Path, ...], archive: Path | None, public_key: Path | None, *, as_json: bool) -> None:
+@key_options
+def verify_export(
+    files: tuple[Path, ...], archive: Path | None, public_key: Path | None, masters: list[MasterKey], *, as_json: bool
+) -> None:
     """Verify exports and archives, without a node.
 
     FILEs come from `tallystick agent export` or from retention archives. Checks the hash chain, the states at
     checkpoints and the signature; with several files also that they continue each other without gaps, and whether they
-    are of one history.
+    are of one history. Encrypted files need a key.
     """
+    keys = FileKeys(masters)
     trusted = signing_keys.load_public(public_key) if public_key is not None else None
     bounds: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
     for file in files:
-        with _reading(file) as reader:
+        with _reading(file, keys) as reader:
             ends = reader.head.get("head_seq")
             bounds[_log(reader).of_agent] |= {reader.base_seq, ends if isinstance(ends, int) else 0}
     come_by: defaultdict[tuple[str, str], set[_FileBoundary]] = defaultdict(set)
     histories, found = _Histories(), []
     for file in files:
-        with _reading(file) as reader:
+        with _reading(file, keys) as reader:
             of_agent = _log(reader).of_agent
             read = _read(file, reader, bounds[of_agent], come_by[of_agent])
             if archive is not None:
-                check_payloads(archive, read.log.namespace, sorted(read.payloads))
+                check_payloads(archive, read.log.namespace, sorted(read.payloads), keys)
         if trusted is not None and read.signer != trusted:
             bears = "not signed" if read.signer is None else f"signed by {signing_keys.fingerprint(read.signer)}"
             raise CliError(f"{file}: {bears}, not signed with the given key", ExitCode.CORRUPT)
@@ -186,11 +198,13 @@ def _describe_links(agents: int, histories: _Histories) -> str:
 
 
 @contextmanager
-def _reading(file: Path) -> Iterator[ExportReader]:
+def _reading(file: Path, keys: FileKeys) -> Iterator[ExportReader]:
     """Open a file for reading. Errors within the block are reported as damage of the file."""
     try:
-        with _opened(file) as stream, TextIOWrapper(stream, json.detect_encoding(stream.peek(4))) as text:
+        with _opened(file, keys) as stream, TextIOWrapper(stream, json.detect_encoding(stream.peek(4))) as text:
             yield ExportReader(_lines(text))
+    except EncryptedFileDamagedError as error:
+        raise CliError(str(error), ExitCode.CORRUPT) from error
     except UnicodeError as error:
         raise _bad(file, "it is neither UTF-8 nor UTF-16 text") from error
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
@@ -206,10 +220,11 @@ def _lines(text: TextIO) -> Iterator[bytes]:
             yield line.removesuffix("\n").encode() + b"\n"
 
 
-def _opened(file: Path) -> gzip.GzipFile | BufferedReader:
-    with file.open("rb") as stream:
-        is_packed = stream.read(len(_GZIP)) == _GZIP
-    return gzip.open(file, "rb") if is_packed else file.open("rb")
+@contextmanager
+def _opened(file: Path, keys: FileKeys) -> Iterator[gzip.GzipFile | BufferedReader]:
+    with file.open("rb") as stored:
+        stream = keys.decrypt(stored, file) if is_encrypted_file(file) else stored
+        yield gzip.GzipFile(fileobj=stream) if stream.peek(len(_GZIP)).startswith(_GZIP) else stream
 
 
 def _bad(file: Path, why: str) -> CliError:

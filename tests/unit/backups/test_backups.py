@@ -116,11 +116,11 @@ def test_files_that_are_no_backup_are_refused(backup: Path, tmp_path: Path) -> N
 
 
 def test_a_newer_format_is_refused(backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file, "FORMAT", 2)
+    monkeypatch.setattr(file, "FORMAT", 3)
     newer = b"".join(write_backup(INFO, {file.STATE_NAME: backup.parent / "state.db"}))
     monkeypatch.undo()
     (tmp_path / "newer.tar").write_bytes(newer)
-    with pytest.raises(UnknownFormatError, match="format 2"):
+    with pytest.raises(UnknownFormatError, match="format 3"):
         restored(tmp_path / "newer.tar", tmp_path / "x")
 
 

@@ -7,6 +7,7 @@ import click
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.keys.change import plain, recover, rotate
 from tallystick_node.cli.keys.new import new
+from tallystick_node.cli.keys.open import open_file
 from tallystick_node.cli.keys.show import show
 
 
@@ -19,6 +20,7 @@ def keys() -> None:
 
 
 keys.add_command(new)
+keys.add_command(open_file)
 keys.add_command(show)
 keys.add_command(rotate)
 keys.add_command(recover)

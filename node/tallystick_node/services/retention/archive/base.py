@@ -1,7 +1,7 @@
 """Interface of archives.
 
 - Data is durable when `put` returns.
-- A name is always written with the same data, so an interrupted `put` can be repeated.
+- A name is always written with the same content, so an interrupted `put` can be repeated.
 """
 
 from __future__ import annotations

@@ -17,10 +17,12 @@ from typing import Final
 
 from tallystick_node.config.values import ArchiveSetting
 from tallystick_node.services.retention.archive.base import Archive, ArchiveError
+from tallystick_node.services.retention.archive.encrypted import EncryptedArchive
 from tallystick_node.services.retention.archive.folder import FolderArchive
 from tallystick_node.services.retention.archive.log_file import ArchivePart, compress_part
 from tallystick_node.services.retention.archive.payload_files import PayloadFiles, manifest_name
 from tallystick_node.services.retention.archive.s3 import S3Archive
+from tallystick_node.storage.encryption.data_keys import DataKey
 from tallystick_node.storage.files import FileSystem
 
 log = logging.getLogger(__name__)
@@ -129,9 +131,14 @@ async def _whether(place: Archive, name: str) -> str:
     return name if await place.has(name) else ""
 
 
-def open_archives(settings: Iterable[ArchiveSetting], files: FileSystem, node_id: str) -> dict[str, Archive]:
-    """Return the configured archives by name. This connects to none of them."""
-    return {each.name: _open(each, files, node_id) for each in settings}
+def open_archives(
+    settings: Iterable[ArchiveSetting], files: FileSystem, node_id: str, data_key: DataKey | None = None
+) -> dict[str, Archive]:
+    """Return the configured archives by name, which encrypt their files if there is a key. This connects to none."""
+    archives = {each.name: _open(each, files, node_id) for each in settings}
+    if data_key is None:
+        return archives
+    return {name: EncryptedArchive(archive, data_key) for name, archive in archives.items()}
 
 
 def _open(setting: ArchiveSetting, files: FileSystem, node_id: str) -> Archive:
