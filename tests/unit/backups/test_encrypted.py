@@ -234,7 +234,7 @@ async def test_an_encrypted_node_sends_no_damaged_rows(made, tmp_path):
     backups = Backups(config, SimpleNamespace(files=RealFiles()), AsyncMock(), sources, int)
     with encrypted_databases(tmp_path, DataKeys((made.key,))):
         with closing(SqliteConnection(state, busy_timeout_s=0)) as sql:
-            sql.execute("")
+            sql.execute("UPDATE meta SET sum = sum + 1")
         with pytest.raises(Corrupt, match="use another node"):
             async with backups.open(1, with_documents=False):
                 pass
