@@ -3,6 +3,7 @@
 - A `key` is 32 bytes, followed by the 16 bytes of the file's salt if the caller chooses it. None means a plain file.
 - Never have one file open by both sqlite3 and sqlcipher3 in a process: they release each other's locks.
 - Errors of sqlcipher3 are no `sqlite3.Error`, and `error_code` has their code. A wrong key gives SQLITE_NOTADB.
+- A damaged page is read as zeros. If it is the last of a long value, SQLite reports no error: rows need a checksum.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def convert_database(
 ) -> None:
     """Give a database that is not open another key; None means plain. Needs free space for a copy.
 
-    After an error or a crash the file has its data, with either key. It blocks for about 4 s for each 100 MB.
+    After an error or a crash the file has its data, with either key. It blocks for some seconds per 100 MB.
 
     Raises:
         WrongKeyError: the file has neither key.

@@ -42,7 +42,8 @@ def crashed_database(path, key, rows=ROWS):
         sql.execute("COMMIT")
         for suffix in ("", "-wal"):
             shutil.copy(f"{running}{suffix}", f"{path}{suffix}")
-    return running.unlink() or path
+    running.unlink()
+    return path
 
 
 def read_rows(path):
@@ -60,9 +61,13 @@ def files_with_plain_text(folder):
 
 
 def flip(path, at):
-    data = bytearray(path.read_bytes())
-    data[at] ^= 0xFF
-    path.write_bytes(data)
+    overwrite(path, bytes([path.read_bytes()[at] ^ 0xFF]), at)
+
+
+def overwrite(path, data, at=0):
+    with closing(os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT), "r+b")) as file:
+        file.seek(at, os.SEEK_END if at < 0 else os.SEEK_SET)
+        file.write(data)
 
 
 def run(program, *arguments):

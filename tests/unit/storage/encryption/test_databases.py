@@ -11,7 +11,12 @@ import pytest
 
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.data_keys import DataKeys
-from tallystick_node.storage.encryption.databases import database_key, encrypted_databases, is_encrypted_database
+from tallystick_node.storage.encryption.databases import (
+    convert_databases,
+    database_key,
+    encrypted_databases,
+    is_encrypted_database,
+)
 from tallystick_node.storage.encryption.errors import KeyringMissingError
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, UnsuitableLibraryError
 from tallystick_node.storage.state.database import Database
@@ -29,6 +34,7 @@ from tests.unit.storage.encryption.database_helpers import (
     crashed_database,
     files_with_plain_text,
     flip,
+    overwrite,
     read_rows,
     run,
 )
@@ -147,6 +153,25 @@ def test_plain_databases_need_no_sqlcipher(tmp_path, monkeypatch):
         pass
 
 
+@pytest.mark.parametrize("is_converted", [False, True])
+def test_a_changed_byte_in_any_page_of_a_long_value_is_damage(tmp_path, is_converted):
+    """SQLCipher reads such a page as zeros. If it is the last of a value, only the row's checksum shows that."""
+    path = tmp_path / "state.db"
+    with encrypted_databases(tmp_path, DataKeys((OLD,))):
+        Database.open(path).close()
+        empty_bytes = path.stat().st_size
+        with closing(Database.open(path)) as database:
+            apply_each(database, append([set_op("/k", f'"{"x" * 15_000}"')]))
+    sound = path.read_bytes()
+    assert len(sound) - empty_bytes >= 3 * 4096
+    for at in range(empty_bytes + 100, len(sound), 4096):
+        overwrite(path, sound)
+        flip(path, at)
+        with encrypted_databases(tmp_path, BOTH), pytest.raises(DatabaseDamagedError):  # noqa: PT012 - either finds it
+            convert_databases(tmp_path, BOTH, target=NEW if is_converted else OLD)
+            Database.open(path).close()
+
+
 @pytest.mark.parametrize("step", [61, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("name", ["db", "db-wal"])
 def test_a_changed_byte_never_gives_other_content(tmp_path, name, step):
@@ -159,7 +184,7 @@ def test_a_changed_byte_never_gives_other_content(tmp_path, name, step):
     with encrypted_databases(tmp_path, BOTH):
         for at in sorted({*range(56), *range(0, len(sound[name]), step)}):
             for each, data in sound.items():
-                (tmp_path / each).write_bytes(data)
+                overwrite(tmp_path / each, data)
             flip(tmp_path / name, at)
             try:
                 with connect(path, is_frozen=name == "db") as sql:
