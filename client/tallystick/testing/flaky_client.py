@@ -13,6 +13,7 @@ from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, TallystickError, Unavailable
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.questions import Questions
+from tallystick.secrets.client_secrets import Secrets
 from tallystick.sync import SyncClient
 from tallystick.testing.flaky_calls import ERRORS, FlakyCalls, Injected
 from tallystick.testing.recorded_client import record_copy
@@ -79,6 +80,7 @@ class FlakyClient(Client):
         vars(self).update(vars(client))
         self._calls = self._flaky = calls = FlakyCalls(self._calls, seed, rate, errors)
         namespace, actor, consistency = self._namespace, self._actor, self._consistency
+        self._secrets = Secrets(calls, self._secrets._entries)  # noqa: SLF001
         self._members = Members(calls)
         self._payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=consistency)
         self._contexts = Contexts(calls, namespace=namespace, actor=actor, consistency=consistency)
