@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -56,7 +56,7 @@ class Agent(HistoryRemover):
     @property
     def history(self) -> History:
         """The agent's history: differences, reverts, undo and redo."""
-        return History(self, self._branches)
+        return History(self, self._branches, partial(self._calls.redacted, self.name))
 
     async def run(
         self,

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TypeVar
 
 from tallystick._model import convert
@@ -71,7 +71,7 @@ class LogWriter(LogReader):
 
     @cached_property
     def _arguments(self) -> StepArguments:
-        return StepArguments()
+        return StepArguments(partial(self._calls.redacted, self.name))
 
     @property
     def epoch(self) -> int:
@@ -337,7 +337,7 @@ class LogWriter(LogReader):
             self._arguments.check(name, args, stacklevel=2)
             if looks_like_reference(loaded):
                 loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
-            return decode(loaded)
+            return await self._steps.results.restored(decode(loaded), timeout_s)
         if name in self._steps.retries:
             self._steps.retries.remove(name)
             on_failed = "retry"
@@ -352,7 +352,7 @@ class LogWriter(LogReader):
             self._arguments.record(name, args)
         else:
             self._arguments.check(name, args, stacklevel=2)
-        return result
+        return await self._steps.results.restored(result, timeout_s)
 
     def turn(
         self, *, note: JSONLike = None, on_open: OnOpen = "raise", cause: str = "", timeout_s: float | None = None

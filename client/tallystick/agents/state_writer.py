@@ -27,7 +27,8 @@ class StateWriter(LogWriter):
 
     @cached_property
     def _saver(self) -> StateSaver:
-        return StateSaver(self, partial(self._calls.versions.keep_unknown_fields, (self.name, self.branch)))
+        keep = partial(self._calls.versions.keep_unknown_fields, (self.name, self.branch))
+        return StateSaver(self, keep, None if self._calls.guard is None else partial(self._calls.redacted, self.name))
 
     async def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
         """Return the agent's state; `{}` if the agent does not exist. `rehydrate` also returns what came with it."""
@@ -93,11 +94,10 @@ class StateWriter(LogWriter):
             Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
                 `ops` or payloads for more.
         """
-        state = as_state(state)
-        seen, saved = self._seen_state, encode(state)
+        seen, saved = self._seen_state, self._calls.redacted(self.name, encode(as_state(state)))
         try:
             done = await self._saver.save(
-                state,
+                saved,
                 merge_base=decode(seen) if merge else None,
                 cause=cause,
                 expected_seq=expected_seq,

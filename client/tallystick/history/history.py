@@ -6,6 +6,7 @@ it computes the change again. The nodes only know what was merged.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import aclosing
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -40,7 +41,8 @@ class History:
     Nothing is removed from the log: an undo or revert appends an inverse mutation, which can itself be undone.
     """
 
-    def __init__(self, agent: Agent, branches: Branches) -> None:
+    def __init__(self, agent: Agent, branches: Branches, redact: Callable[[bytes], bytes] = bytes) -> None:
+        self._redact = redact
         self._agent = agent
         self._branches = branches
 
@@ -214,7 +216,7 @@ class History:
             Invalid: the state is not JSON.
             NotFound: the agent, or the point of its log, does not exist.
         """
-        held = decode(encode(state))
+        held = decode(self._redact(encode(state)))
         kept = await self._agent.state_digest(seq=_seq(at), checkpoint=_name(at), time=_time(at), timeout_s=timeout_s)
         if kept.digest == digest(held):
             return []

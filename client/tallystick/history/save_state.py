@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tallystick import ops
-from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._model.json import JSON, decode, encode, split_pointer
 from tallystick._model.log import Appended, Consistency, Operation
 from tallystick.errors import Conflict, NotFound, Reason
 from tallystick.history.apply_merge import ATTEMPTS
@@ -40,11 +40,15 @@ class StateSaver:
     Args:
         keep: returns the state to save, given the stored and the wanted one. It keeps fields that the program does not
             know.
+        redact: returns JSON text without secrets; None if the client does not redact.
     """
 
-    def __init__(self, agent: LogWriter, keep: Callable[[JSON, JSON], JSON]) -> None:
+    def __init__(
+        self, agent: LogWriter, keep: Callable[[JSON, JSON], JSON], redact: Callable[[bytes], bytes] | None = None
+    ) -> None:
         self._agent = agent
         self._keep = keep
+        self._redact = redact
         self._known: _Known | None = None
 
     def forget(self) -> None:
@@ -53,15 +57,14 @@ class StateSaver:
 
     async def save(
         self,
-        state: JSONLike,
+        text: bytes,
         *,
         merge_base: JSON = None,
         cause: str,
         expected_seq: int | None,
         timeout_s: float | None,
     ) -> Appended | None:
-        """Save a state, or only its differences from `merge_base`; see `Agent.save`."""
-        text = encode(state)
+        """Save a state, given as JSON text, or only its differences from `merge_base`; see `Agent.save`."""
         wanted = decode(text)
         known, self._known = self._known, None  # unknown after a failure
         if known is None or expected_seq not in (None, known.seq):
@@ -73,7 +76,7 @@ class StateSaver:
                 goal = self._keep(known.state, wanted)
             else:
                 goal = merge(merge_base, self._keep(merge_base, wanted), known.state, resolve="ours").value
-            made = _operations_between(known.state, goal, len(text))
+            goal, made = self._change(known.state, goal, len(text))
             done = await self._append(made, known.seq, cause, timeout_s) if made else None
             if done is not None:
                 self._known = _Known(done.seq, goal)
@@ -83,6 +86,16 @@ class StateSaver:
                 self._known = known
                 return None
         raise Conflict(f"other clients wrote to the log during each of {ATTEMPTS} attempts; retry, or use a lease")
+
+    def _change(self, stored: JSON, goal: JSON, size_bytes: int) -> tuple[JSON, list[Operation]]:
+        """Return the state that will be stored, and the operations for it."""
+        if self._redact is None:
+            return goal, _operations_between(stored, goal, size_bytes)
+        goal = decode(self._redact(encode(goal)))  # it may have kept values of other writers
+        made = _operations_between(stored, goal, size_bytes)
+        keys = encode([split_pointer(each.path) for each in made])
+        # A stored key that is a secret cannot be deleted by its path, which would be redacted.
+        return goal, made if self._redact(keys) == keys else [ops.replace(goal)]
 
     async def _append(self, made: list[Operation], seq: int, cause: str, timeout_s: float | None) -> Appended | None:
         """Append the operations; return None if the log has moved."""

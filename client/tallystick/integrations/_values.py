@@ -3,6 +3,7 @@
 - A small, ordinary value is stored as it is, and costs no call.
 - Any other is stored as `{"$tallystick.json": <its JSON text>}`: one that looks like a reference to a payload or like a
   wrapper, is nested deeply, or has an integer beyond 64 bits, NaN, an infinity or a lone surrogate.
+- Secrets are redacted first, since payloads and Base64 would hide them. Strings stay strings, as frameworks expect.
 - For a large value a payload takes the place of the text; large bytes are `{"$tallystick.raw": <payload>}`. With
   `"range": [start, end]`, the value is that part of the payload.
 
@@ -54,6 +55,7 @@ async def pack(client: Client, value: object, *, inline_bytes: int = INLINE_BYTE
     Raises:
         Invalid: the value is not JSON or bytes.
     """
+    value = await client.secrets.redact(value)
     stored, size_bytes = _inline(value, inline_bytes, keep_order=keep_order)
     return stored if size_bytes <= inline_bytes else await _put(client, value)
 
@@ -80,7 +82,7 @@ async def pack_all(
     Raises:
         Invalid: a value is not JSON or bytes; or `TOO_LARGE`, the references alone exceed `total_bytes`.
     """
-    given = list(values)
+    given = await client.secrets.redact(list(values))
     inlined = [_inline(value, inline_bytes, keep_order=keep_order) for value in given]
     packed = [stored for stored, _ in inlined]
     large = [index for index, (_, size) in enumerate(inlined) if size > inline_bytes]

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
 
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, decode
 from tallystick._model.log import Consistency, DecidedMutation, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.steps.run_step import NOT_BEGUN
@@ -87,7 +87,8 @@ class AgentLog:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
         cause = ""
         if arguments is not None and self._agent.steps.loaded(name) is None:
-            noted = await self._agent.record(CALL, {"step": name, "arguments": dict(arguments)})
+            stored = decode(self._agent.steps.results.text(dict(arguments)))
+            noted = await self._agent.record(CALL, {"step": name, "arguments": stored})
             cause = f"{_ARGUMENTS}{noted.seq}"
         if not repeats:
             self._agent.steps.retries.discard(name)  # a supervisor would let it run again
@@ -124,7 +125,7 @@ class AgentLog:
                 raise
             return None
         if step.status is StepStatus.COMPLETED:
-            return Begun(is_completed=True, result=step.result)
+            return Begun(is_completed=True, result=await self._agent.steps.results.restored(step.result))
         if step.error == NOT_BEGUN:
             return None
         return Begun(is_completed=False, arguments=await self._arguments(step.begun_seq))
@@ -155,7 +156,12 @@ class AgentLog:
         except Compacted:  # so long ago that retention has removed it
             return None
         arguments = noted.payload.get("arguments") if isinstance(noted.payload, dict) else None
-        return arguments if isinstance(arguments, dict) else None
+        if not isinstance(arguments, dict):
+            return None
+        results = self._agent.steps.results
+        # Of an argument that lost a secret for good, the new value is the better one.
+        whole = {key: each for key, each in arguments.items() if not (results.guard and results.guard.has_lost(each))}
+        return cast("dict[str, JSON]", await results.restored(whole))
 
 
 async def _first(log: AsyncGenerator[DecidedMutation, None]) -> DecidedMutation:

@@ -62,6 +62,8 @@ class Questions:
             AlreadyExists: the agent asks another question with this id.
             Invalid: the question is too large, or the id is not valid.
         """
+        if self._calls.guard is not None:  # as it is stored, to compare it with a stored one
+            question = Question.from_json(self._calls.guard.redaction.value(question.to_json(), keep_types=True))
         size_bytes = len(encode(question.to_json()))
         if size_bytes > QUESTION_BYTES:
             raise Invalid(

@@ -228,8 +228,7 @@ class Run:
         async def answered(effect_key: str) -> JSON:  # noqa: ARG001 - the signature of an effect
             return answer
 
-        await self._log.step(name, answered, repeats=True)
-        return answer
+        return await self._log.step(name, answered, repeats=True)
 
     async def _attempt(
         self,

@@ -21,6 +21,7 @@ import orjson
 
 from tallystick._model.binary import START_UTF8
 from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps, encode
+from tallystick._model.secret import Secret
 from tallystick.errors import Invalid, Reason
 
 if TYPE_CHECKING:
@@ -136,6 +137,8 @@ def _convert(value: object, depth: int) -> JSON:
         return cast("JSON", value)
     if depth >= MAX_DEPTH:
         raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
+    if isinstance(value, Secret):
+        return _convert(value.to_json(), depth)
     if isinstance(value, enum.Enum):
         return _convert(value.value, depth)
     if isinstance(value, float):

@@ -134,9 +134,10 @@ class StateMigrator:
         is_same = same(state, head.state)
         cause = f"{CAUSE}{chain.subject}: {head.state_version} to {to_version}"
         change = noop_operation(head.state) if is_same else ops.replace(state)
+        mutation = Mutation.of(change, cause=cause, schema_version=to_version)
         request = state_pb2.AppendRequest(
             agent=self._ref,
-            mutations=[convert.mutation_message(Mutation.of(change, cause=cause, schema_version=to_version))],
+            mutations=map(convert.mutation_message, self._calls.outgoing(self._ref.agent, (mutation,))),
             idempotency_key=self._key(head.seq, to_version),
             expected_seq=head.seq,
             epoch=self._epoch,

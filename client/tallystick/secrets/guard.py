@@ -104,7 +104,7 @@ class Guard:
         return restored
 
     @staticmethod
-    def is_incomplete(value: JSON) -> bool:
+    def has_lost(value: JSON) -> bool:
         """Return whether a value has lost a secret that cannot be resolved."""
         text = dumps(value)
         return REDACTED.encode() in text or REDACTED_START.encode() in text

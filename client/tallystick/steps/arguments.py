@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import sys
 import warnings
+from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
 from tallystick._model.json import JSONLike, encode
@@ -19,13 +20,14 @@ _SHOWN_CHARS: Final = 80
 class StepArguments:
     """The arguments with which one `Agent` object called its steps. A later run of the program may pass others."""
 
-    def __init__(self) -> None:
+    def __init__(self, redact: Callable[[bytes], bytes] = bytes) -> None:
+        self._redact = redact
         self._known: dict[str, _Arguments] = {}
 
     def record(self, name: str, args: tuple[object, ...]) -> None:
         """Record the arguments with which a step ran."""
         if len(self._known) < REMEMBERED or name in self._known:
-            self._known[name] = _encode(args)
+            self._known[name] = _encode(args, self._redact)
 
     def check(self, name: str, args: tuple[object, ...], stacklevel: int) -> None:
         """Warn if a step that is completed had other arguments. Those that are not JSON are not compared."""
@@ -33,7 +35,7 @@ class StepArguments:
         if before is None:
             self.record(name, args)
             return
-        now = _encode(args)
+        now = _encode(args, self._redact)
         if before != now and before.digest and now.digest:
             warnings.warn(
                 f"step {name!r} was completed with the arguments {before.shown}, and a call with {now.shown} returns "
@@ -62,11 +64,11 @@ class _Arguments(NamedTuple):
 _NONE: Final = _Arguments(hashlib.sha256(b"[]").digest(), "[]")
 
 
-def _encode(args: tuple[object, ...]) -> _Arguments:
+def _encode(args: tuple[object, ...], redact: Callable[[bytes], bytes]) -> _Arguments:
     if not args:
         return _NONE
     try:
-        text = encode(cast("JSONLike", args))
+        text = redact(encode(cast("JSONLike", args)))
     except Invalid:
         return _Arguments(b"", "")
     return _Arguments(hashlib.sha256(text).digest(), text[:_SHOWN_CHARS].decode(errors="ignore"))

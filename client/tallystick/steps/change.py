@@ -127,7 +127,9 @@ class ChangeWriter:
                 refusal = error
             else:
                 return None
-        request = step_pb2.CompleteStepRequest(refused_change=_describe(operations, refusal))
+        request = step_pb2.CompleteStepRequest(
+            refused_change=_describe(self._redacted(operations), refusal, self._results.error)
+        )
         await self._send(request, at, result, cause, None, timeout_s)
         refusal.add_note(
             f"step {step.name!r} is completed, but not its change of the state: the next call tries that again"
@@ -139,14 +141,19 @@ class ChangeWriter:
 
         Raises: as `complete`; the change can then be tried again.
         """
-        operations = await change.operations(step.result)
+        result = await self._results.restored(step.result, timeout_s)
+        operations = await change.operations(result)
         try:
             await self.complete(
-                (step.name, step.attempt + 1), step.result, operations, change, cause=cause, timeout_s=timeout_s
+                (step.name, step.attempt + 1), result, operations, change, cause=cause, timeout_s=timeout_s
             )
         except Refused as error:
             if error.reason is not Reason.STEP_CONFLICT:  # else another call made it meanwhile
                 raise
+
+    def _redacted(self, operations: Sequence[Operation]) -> Sequence[Operation]:
+        (mutation,) = self._writer.calls.outgoing(self._writer.ref.agent, (Mutation.of(*operations),))
+        return mutation.operations
 
     async def _send(
         self,
@@ -175,13 +182,13 @@ def nodes_too_old() -> Unavailable:
     return Unavailable("a step can change the state only once all nodes are upgraded", reason=Reason.BEHIND)
 
 
-def _describe(operations: Sequence[Operation], refusal: Exception) -> bytes:
+def _describe(operations: Sequence[Operation], refusal: Exception, redact: Callable[[str], str]) -> bytes:
     """Return a description of a refused change as JSON text.
 
     Values of operations are JSON texts, since a value may be refused for its content.
     """
     reason = refusal.reason if isinstance(refusal, TallystickError) else type(refusal).__name__
-    record: dict[str, JSONLike] = {"reason": str(reason), "message": StepError.of(refusal).message}
+    record: dict[str, JSONLike] = {"reason": str(reason), "message": StepError.of(refusal, redact).message}
     listed = [
         {"kind": str(each.kind), "path": each.path, "value_json": each.value_json.decode()} for each in operations
     ]

@@ -9,11 +9,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, encode
 from tallystick.errors import Invalid, Reason
 from tallystick.payloads.payloads import Payloads
+
+if TYPE_CHECKING:
+    from tallystick.secrets.guard import Guard
 
 INLINE_BYTES: Final = 256 * 1024
 """Larger results are stored as payloads."""
@@ -40,8 +43,22 @@ def looks_like_reference(text: bytes) -> bool:
 class LargeResults:
     """Stores and loads the results of steps."""
 
-    def __init__(self, payloads: Payloads) -> None:
+    def __init__(self, payloads: Payloads, guard: Guard | None = None) -> None:
         self._payloads = payloads
+        self.guard: Final = guard
+
+    def text(self, result: JSONLike) -> bytes:
+        """Return a result as the JSON text that is stored, which has no secrets. Raises `Invalid` if it is not JSON."""
+        text = encode(result)
+        return text if self.guard is None else self.guard.result(text)
+
+    async def restored(self, stored: JSON, timeout_s: float | None = None) -> JSON:
+        """Return a stored result as the program gets it: with the secrets that `text` replaced by references."""
+        return stored if self.guard is None else await self.guard.restored(stored, timeout_s)
+
+    def error(self, text: str) -> str:
+        """Return the text of an error without secrets."""
+        return text if self.guard is None else self.guard.redaction.text(text)
 
     async def store(self, result: JSONLike, timeout_s: float | None) -> bytes:
         """Store a result if it is large, and return the JSON text for the log.
@@ -49,7 +66,7 @@ class LargeResults:
         Raises:
             Invalid: the result is not JSON, or too large.
         """
-        text = encode(result)
+        text = self.text(result)
         if len(text) <= INLINE_BYTES and not looks_like_reference(text):
             return text
         if len(text) > RESULT_BYTES:

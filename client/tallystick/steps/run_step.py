@@ -77,7 +77,7 @@ class StepPolicy:
 async def run_step(
     steps: Steps, name: str, effect: Effect, args: tuple[object, ...], rules: StepPolicy
 ) -> tuple[JSON, bool]:
-    """Run the step, unless it is completed. Return its result, and whether the effect ran.
+    """Run the step, unless it is completed. Return its result as it is stored, and whether the effect ran.
 
     Raises:
         Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the policy says so.
@@ -92,7 +92,7 @@ async def run_step(
     if not begun.is_granted:
         settled = await _resolve_started(steps, begun, rules)
         if isinstance(settled, Happened):
-            return decode(encode(settled.result)), False
+            return decode(steps.results.text(settled.result)), False
         begun = settled
     if begun.step.status is StepStatus.COMPLETED:
         if rules.change is not None and begun.step.refused_change_json:
@@ -173,7 +173,7 @@ async def _run_effect(steps: Steps, step: Step, call: _Call, rules: StepPolicy) 
         steps.failed(step.name, error)
         raise
     try:
-        text = encode(result)
+        text = steps.results.text(result)
         refusal = await _complete(steps, step, result, rules)
     except Refused as error:
         error.add_note(f"the side effect of step {step.name!r} happened, but its result cannot be stored")

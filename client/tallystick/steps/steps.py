@@ -75,8 +75,8 @@ class Steps:
         self._consistency = consistency
         self._loaded: dict[str, bytes] = {}
         payloads = Payloads(writer.calls, namespace=writer.ref.namespace, actor=writer.actor, consistency=consistency)
-        self._results = LargeResults(payloads)
-        self.changes = ChangeWriter(writer, self._results, migrate)
+        self.results = LargeResults(payloads, writer.calls.guard)
+        self.changes = ChangeWriter(writer, self.results, migrate)
         self.failures: dict[str, Exception] = {}
         """Exceptions that `Agent.step` raised for failed steps, by step, at most `FAILURES`."""
         self.completions = 0
@@ -152,7 +152,7 @@ class Steps:
                 idempotency_key=idempotency_key,
                 timeout_s=timeout_s,
             )
-        text = await self._results.store(result, timeout_s)
+        text = await self.results.store(result, timeout_s)
         check_text(step=name, cause=cause)
         end = step_pb2.EndStepRequest(name=name, attempt=attempt, result=text, cause=cause)
         return await self._end(end, idempotency_key, timeout_s)
@@ -176,7 +176,7 @@ class Steps:
             Conflict: another attempt is running, or the step has ended.
             NotFound: the step was never started.
         """
-        stored = StepError.of(error)
+        stored = StepError.of(error, self.results.error)
         message = step_pb2.StepError(type=stored.type, message=stored.message)
         check_text(step=name, cause=cause)
         end = step_pb2.EndStepRequest(name=name, attempt=attempt, error=message, cause=cause)
@@ -250,7 +250,7 @@ class Steps:
         Raises:
             NotFound: the result is large, and its payload does not exist any more.
         """
-        return await self._results.load(text, timeout_s)
+        return await self.results.load(text, timeout_s)
 
     def failed(self, name: str, error: Exception) -> None:
         """Record the exception that is raised for a failed step."""
@@ -262,7 +262,7 @@ class Steps:
         self._loaded = {}
 
     async def _load_result(self, step: Step, timeout_s: float | None) -> Step:
-        text = await self._results.load(step.result_json, timeout_s)
+        text = await self.results.load(step.result_json, timeout_s)
         return step if text is step.result_json else replace(step, result_json=text)
 
     async def _end(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
@@ -43,10 +44,10 @@ class StepError:
         return f"{self.type}: {self.message}"
 
     @classmethod
-    def of(cls, error: StepError | BaseException) -> StepError:
-        """Return type and text of an exception as they are stored: valid Unicode, cut to a size."""
+    def of(cls, error: StepError | BaseException, redact: Callable[[str], str] = str) -> StepError:
+        """Return type and text of an exception as they are stored: valid Unicode, redacted, then cut to a size."""
         kind, text = (error.type, error.message) if isinstance(error, StepError) else _describe(error)
-        return cls(_truncate(kind, _ERROR_TYPE_BYTES), _truncate(text, ERROR_BYTES))
+        return cls(_truncate(kind, _ERROR_TYPE_BYTES), _truncate(redact(text), ERROR_BYTES))
 
 
 @dataclass(frozen=True, slots=True)

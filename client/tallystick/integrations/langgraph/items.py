@@ -146,7 +146,8 @@ async def move_to_payloads(client: Client, added: Iterable[Added], limit_bytes: 
         left_bytes -= size_bytes
 
     async def upload(each: Added) -> None:
-        each.block = Block(await client.payloads.put(ormsgpack.packb(each.blobs)), each.blobs)
+        packed = ormsgpack.packb(await client.secrets.redact(each.blobs))
+        each.block = Block(await client.payloads.put(packed), each.blobs)
 
     await _for_each(largest, upload)
 
