@@ -131,11 +131,12 @@ class Calls:
         mutations = self.versions.stamped(agent, mutations)
         return mutations if self.guard is None else self.guard.mutations(mutations)
 
-    def redacted(self, agent: str, text: bytes) -> bytes:
+    def redacted(self, agent: str, text: bytes, *, is_model: bool = False) -> bytes:
         """Return the JSON text of a state as `outgoing` would store it, to compare it with a stored one."""
         if self.guard is None:
             return text
-        return self.guard.redaction.json(text, keep_types=self.versions.known.of_agent(agent) is not None)
+        has_types = is_model or self.versions.known.of_agent(agent) is not None
+        return self.guard.redaction.json(text, keep_types=has_types)
 
     async def write(
         self,

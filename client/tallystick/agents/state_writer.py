@@ -94,7 +94,8 @@ class StateWriter(LogWriter):
             Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
                 `ops` or payloads for more.
         """
-        seen, saved = self._seen_state, self._calls.redacted(self.name, encode(as_state(state)))
+        plain = as_state(state)
+        seen, saved = self._seen_state, self._calls.redacted(self.name, encode(plain), is_model=plain is not state)
         try:
             done = await self._saver.save(
                 saved,

@@ -30,6 +30,7 @@ from tallystick.runs.state import StepState
 if TYPE_CHECKING:
     from tallystick.runs.asking import Asking
     from tallystick.runs.log import RunLog
+    from tallystick.secrets.guard import Guard
 
 FIRST_PAUSE_S: Final = 0.5
 LONGEST_PAUSE_S: Final = 60.0
@@ -63,6 +64,7 @@ class Run:
         name: the first part of the names of its steps.
         submit: starts a coroutine on the event loop of the client, from another thread.
         gate: holds back its steps during a pause.
+        guard: that of the client, if it redacts secrets.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Run:
         outside: RunEnvironment,
         submit: Submit[JSON],
         gate: PauseGate,
+        guard: Guard | None = None,
     ) -> None:
         self.agent: Final = agent
         self.name: Final = name
@@ -84,6 +87,7 @@ class Run:
         self._loop = asyncio.get_running_loop()
         self._submit = submit
         self._gate = gate
+        self._guard = guard
         self._once: dict[str, str] = {}
         self._has_state = asyncio.Lock()
 
@@ -251,7 +255,7 @@ class Run:
                 return await invoke(inner, call, filled)
             state = StepState(await self._log.state(), call.step.types)
             result = await invoke(inner, call, {**filled, STATE: state.value})
-            made = state.operations()
+            made = state.operations(self._guard)
             return result
 
         # A running step may be waiting for this one, or for the state that it has locked.

@@ -108,7 +108,7 @@ class Runs:
 
         def made(name: str) -> Run:
             key, asking = (agent.namespace, agent.name, agent.branch), AskingPeople(self._questions)
-            return Run(key, name, AgentLog(agent), asking, self._outside, submit, gate)
+            return Run(key, name, AgentLog(agent), asking, self._outside, submit, gate, steps.results.guard)
 
         if not resume:
             await made(name).end()

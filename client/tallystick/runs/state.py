@@ -14,6 +14,7 @@ from tallystick.runs.calls import STATE
 from tallystick.runs.values import Types, to_json
 from tallystick.schemas.pydantic_models import Model
 from tallystick.schemas.unknown_fields import keep_unknown_fields
+from tallystick.secrets.guard import Guard
 
 
 class StepState:
@@ -34,11 +35,13 @@ class StepState:
             ) from error
         self._before = to_json(self.value)
 
-    def operations(self) -> list[Operation]:
+    def operations(self, guard: Guard | None = None) -> list[Operation]:
         """Return the operations for the changes of `value`. Fields that a model does not know stay as they are."""
         after = to_json(self.value)
         if same(self._before, after):
             return []
+        if guard is not None and not isinstance(self.value, dict):  # the next step needs the same types
+            after = guard.redaction.value(after, keep_types=True)
         if hasattr(self.value, "model_dump"):
             after = keep_unknown_fields(self._stored, after, [cast("type[Model]", type(self.value))])
         made = operations(self._stored, diff(self._stored, after))

@@ -125,6 +125,7 @@ def _needles_of(reference: str, value: str) -> tuple[_Needle, ...]:
     return tuple(
         _Needle(reference, escape, text, text.encode().decode("latin-1"), orjson.dumps(text)[1:-1])
         for text, escape in spellings.items()
+        if len(text) >= MIN_CHARS
     )
 
 

@@ -2,7 +2,7 @@
 
     {"$secret": "env:KEY"}       in place of a string
     {{secret:env:KEY}}           within a string, a key or bytes
-    {{secret:env:KEY|json}}      the same, where the value was escaped as in JSON text; `|url`: as in a URL
+    {{secret:env:KEY|json}}      the same, where the value was escaped as in JSON text; `ESCAPES` has the others
 
 A reference has no character that JSON escapes, so JSON text within a string stays valid. Within binary data, spaces
 before `}}` keep the length.
@@ -23,13 +23,15 @@ MARK_START: Final = "{{secret"
 REDACTED_START: Final = "{{redacted:"
 
 REFERENCE: Final = re.compile(r"[a-z][a-z0-9-]{0,19}+:[A-Za-z0-9_/+=.@:#-]{1,600}+")
-MARK: Final = re.compile(r"\{\{secret:(" + REFERENCE.pattern + r")(?:\|(json|ascii|url))? *+\}\}")
+MARK: Final = re.compile(r"\{\{secret:(" + REFERENCE.pattern + r")(?:\|(json|ascii|repr|url|stripped))? *+\}\}")
 
 ESCAPES: Final[Mapping[str, Callable[[str], str]]] = {
     "": lambda value: value,
     "json": lambda value: json.dumps(value, ensure_ascii=False)[1:-1],
     "ascii": lambda value: json.dumps(value)[1:-1],
+    "repr": lambda value: repr(value)[1:-1],
     "url": lambda value: quote(value, safe=""),
+    "stripped": str.strip,
 }
 
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
