@@ -116,9 +116,11 @@ class StepCall:
         return self.step.once_name([self.arguments[name] for name in self.step.once_per])
 
     def with_given(self, given: Mapping[str, JSON]) -> StepCall:
-        """Return the call with other arguments, which were stored as JSON."""
+        """Return the call with other arguments, which were stored as JSON. Equal ones keep their objects."""
         convert = self.step.types.convert
-        stored = {name: convert(name, value) for name, value in given.items() if name in self.given}
+        shared = given.keys() & self.given.keys()
+        others = [name for name in shared if digest_of(given[name]) != digest_of(self.given[name])]
+        stored = {name: convert(name, given[name]) for name in others}
         return replace(self, arguments={**self.arguments, **stored}, given={**self.given, **given})
 
     def bound(self, filled: Mapping[str, object]) -> inspect.BoundArguments:

@@ -6,7 +6,9 @@ Example:
 """
 
 from tallystick._model.secret import Secret
+from tallystick.secrets.aws import AWSSecrets
 from tallystick.secrets.client_secrets import Secrets
 from tallystick.secrets.sources import Env, SecretSource
+from tallystick.secrets.vault import Vault
 
-__all__ = ["Env", "Secret", "SecretSource", "Secrets"]
+__all__ = ["AWSSecrets", "Env", "Secret", "SecretSource", "Secrets", "Vault"]

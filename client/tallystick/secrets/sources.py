@@ -5,10 +5,12 @@ from __future__ import annotations
 import abc
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from typing import ClassVar, Final
 
-from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PATTERN: Final = re.compile(r"[A-Za-z0-9_*]+")
@@ -76,3 +78,33 @@ class Env(SecretSource):
         if not (value := os.environ.get(name)):
             raise NotFound(f"the variable {name} is not set", reason=Reason.SECRET_NOT_FOUND)
         return value
+
+
+def checked_cache_s(cache_s: float) -> float:
+    """Return the argument `cache_s`. Raises `Invalid` if it is below 0."""
+    if not cache_s >= 0:
+        raise Invalid("cache_s must be at least 0", metadata={"field": "cache_s"})
+    return cache_s
+
+
+def member(members: object, field: str) -> str:
+    """Return a field of a secret as text. Raises `NotFound` unless it is a string or an integer."""
+    value = members.get(field) if isinstance(members, dict) else None
+    if type(value) not in (str, int):
+        raise NotFound("the secret has no such field with a string", reason=Reason.SECRET_NOT_FOUND)
+    return str(value)
+
+
+@contextmanager
+def service_errors() -> Iterator[None]:
+    """Convert the errors of Vault and AWS to those of `Secrets.resolve`."""
+    from tallystick._key_services import ServiceDownError, ServiceRefusedError
+
+    try:
+        yield
+    except ServiceDownError as error:
+        raise Unavailable(str(error), reason=Reason.SECRET_UNAVAILABLE) from None
+    except ServiceRefusedError as error:
+        if error.code in ("ResourceNotFoundException", "InvalidRequestException"):  # the second: it is being deleted
+            raise NotFound(str(error), reason=Reason.SECRET_NOT_FOUND) from None
+        raise Denied(str(error), reason=Reason.SECRET_NOT_ALLOWED) from None

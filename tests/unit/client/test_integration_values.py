@@ -7,10 +7,12 @@ from collections import OrderedDict
 
 import pytest
 
-from tallystick import Invalid, Reason, ops
+from tallystick import Invalid, Reason, connect, ops
 from tallystick.integrations._values import INLINE_BYTES, pack, pack_all, unpack, unpack_all
 from tallystick.testing import SimCluster
 
+NO_NODE = connect("127.0.0.1:1", timeout_s=0.01)
+"""Each call to a node fails."""
 REFERENCE = {"$payload": "a" * 64, "size_bytes": 1}
 
 
@@ -55,9 +57,9 @@ async def stored(client, packed):
 def test_ordinary_values_stay_as_they_are_and_cost_no_call():
     async def scenario(_):
         for value in [*ORDINARY, b"\xff", {"a": [b""]}]:
-            assert await pack(None, value) is value
-            assert await unpack(None, value) is value
-        assert await pack_all(None, ORDINARY) == ORDINARY
+            assert await pack(NO_NODE, value) is value
+            assert await unpack(NO_NODE, value) is value
+        assert await pack_all(NO_NODE, ORDINARY) == ORDINARY
 
     run(scenario)
 
@@ -65,11 +67,11 @@ def test_ordinary_values_stay_as_they_are_and_cost_no_call():
 def test_values_that_nodes_would_refuse_or_misread_come_back_without_a_call():
     async def scenario(client):
         for value in ORDINARY:
-            assert await unpack(None, await stored(client, await pack(None, value))) == value
+            assert await unpack(NO_NODE, await stored(client, await pack(NO_NODE, value))) == value
         for value in UNUSUAL:  # by their text, since NaN is not equal to itself
-            assert repr(await unpack(None, await stored(client, await pack(None, value)))) == repr(value)
+            assert repr(await unpack(NO_NODE, await stored(client, await pack(NO_NODE, value)))) == repr(value)
         for value in ["\ud83d", {"\ude00": "\ud83d" + chr(0xDE00)}]:
-            assert await unpack(None, await stored(client, await pack(None, value))) == value
+            assert await unpack(NO_NODE, await stored(client, await pack(NO_NODE, value))) == value
 
     run(scenario)
 
@@ -126,9 +128,9 @@ def test_values_that_cannot_be_stored_are_refused():
     async def scenario(_):
         for value, reason in [({1: 2}, Reason.INVALID_JSON), ([{1}], Reason.INVALID_JSON), (endless, Reason.TOO_DEEP)]:
             with pytest.raises(Invalid) as caught:
-                await pack(None, value)
+                await pack(NO_NODE, value)
             assert caught.value.reason is reason
         with pytest.raises(Invalid, match="several parts"):
-            await pack_all(None, ["x" * 200] * 10_000)
+            await pack_all(NO_NODE, ["x" * 200] * 10_000)
 
     run(scenario)

@@ -57,7 +57,8 @@ class Log(LogClient):
         self.asked = asyncio.Event()
         self.cannot_migrate: Invalid | None = None
         self._ref, self._actor, self._epoch = state_pb2.AppendRequest().agent, "me", lambda: 0
-        self._calls = cast("Calls", SimpleNamespace(versions=SchemaVersionCache(KnownSchemas(()))))
+        versions = SchemaVersionCache(KnownSchemas(()))
+        self._calls = cast("Calls", SimpleNamespace(versions=versions, outgoing=versions.stamped))
 
     def observed(self) -> None:
         """Nothing was read."""
