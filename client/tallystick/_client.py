@@ -413,6 +413,6 @@ class Client(ContextMethods, EventMethods, QuestionMethods):
         self._calls.closed = True
         await self._calls.endpoints.close()
         if self._calls.guard is not None:
-            self._calls.guard.resolver.close()
+            self._calls.guard.fetcher.close()
         if self._calls.holders is not None:
             self._calls.holders.close()

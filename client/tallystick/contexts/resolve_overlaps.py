@@ -12,7 +12,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 from tallystick._model.json import JSONLike, split_pointer
 from tallystick._rpc.calls import AttemptError, Calls
@@ -26,6 +26,7 @@ from tallystick.contexts.views.kinds import RESERVED, Kind
 from tallystick.contexts.views.map import MapView
 from tallystick.contexts.views.replica_access import ReplicaAccess
 from tallystick.contexts.views.root import kinds_in
+from tallystick.contexts.views.values import ValueLike
 from tallystick.contexts.views.views import Views
 from tallystick.errors import Invalid
 from tallystick.v1 import context_pb2
@@ -115,12 +116,13 @@ class OverlapResolver:
         root, key = key_of(overlap)
         if self._value(overlap) != before:  # set while the resolver was thinking
             return
+        value = cast("ValueLike", answer)  # the views check it
         with self._held.transaction(f"resolve:{overlap.number}"):
             if self._is_board(root):
                 task, _, field = key.partition("/")
-                self._views.board(root).set(task, **{field: answer})
+                self._views.board(root).set(task, **{field: value})
             else:
-                self._views.map(root)[key] = answer
+                self._views.map(root)[key] = value
 
     def _is_board(self, root: str) -> bool:
         return kinds_in(self._held.doc).get(root) is Kind.BOARD

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from tallystick._model.json import JSONLike
 from tallystick._model.secret import Secret
+from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
-from tallystick.secrets.resolver import Resolver
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.substitution import Substitution
 
@@ -23,7 +23,7 @@ class Secrets:
         self._calls = calls
         self._entries = entries
         guard = calls.guard
-        self._resolver = guard.resolver if guard else Resolver((), Redaction(kinds=False), calls.outside.clock)
+        self._fetcher = guard.fetcher if guard else Fetcher((), Redaction(kinds=False), calls.outside.clock)
 
     async def resolve(self, value: JSONLike | Secret, *, refresh: bool = False, timeout_s: float | None = None) -> Any:
         """Return the `Secret` for a reference, or a copy of a value with a `Secret` for each reference in it.
@@ -49,7 +49,7 @@ class Secrets:
         self._calls.check_open()
         search = Substitution(reveal=False)
         search.value(value)
-        secrets = await self._resolver.fetch(search.references, self._calls.limit_s(timeout_s), refresh=refresh)
+        secrets = await self._fetcher.fetch(search.references, self._calls.limit_s(timeout_s), refresh=refresh)
         return Substitution(secrets, reveal=False).value(value)
 
     async def redact(self, value: Any) -> Any:

@@ -17,9 +17,9 @@ from tallystick._model.convert import mutation_message
 from tallystick._model.json import JSON, decode, dumps, encode, pointer, split_pointer
 from tallystick._model.log import Mutation, Operation, OperationKind
 from tallystick._model.secret import SECRET
+from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
 from tallystick.secrets.references import MARK_START, REDACTED, REDACTED_START, REFERENCE
-from tallystick.secrets.resolver import Resolver
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.substitution import Substitution, with_texts
 
@@ -34,7 +34,7 @@ class Guard:
         self, sources: Sequence[SecretSource], *, kinds: bool, clock: Callable[[], float], timeout_s: float
     ) -> None:
         self.redaction: Final = Redaction(kinds=kinds)
-        self.resolver: Final = Resolver(sources, self.redaction, clock)
+        self.fetcher: Final = Fetcher(sources, self.redaction, clock)
         self._timeout_s = timeout_s
 
     def mutations(self, mutations: Sequence[Mutation]) -> list[Mutation]:
@@ -87,18 +87,18 @@ class Guard:
 
     def result(self, text: bytes) -> bytes:
         """Return the JSON text to store for that of a step's result. `restored` is the way back."""
-        if self.resolver.sources and any(each in text for each in _SIGNS):
+        if self.fetcher.sources and any(each in text for each in _SIGNS):
             text = dumps(with_texts(decode(text), _escape_text, _escape_key))
         return self.redaction.json(text)
 
     async def restored(self, stored: JSON, timeout_s: float | None = None) -> JSON:
         """Return a stored result with the current values of the secrets that `result` took out."""
-        if not self.resolver.sources:
+        if not self.fetcher.sources:
             return stored
         search = Substitution(reveal=True)
         search.value(stored)
         if search.references:
-            secrets = await self.resolver.fetch(search.references, timeout_s or self._timeout_s)
+            secrets = await self.fetcher.fetch(search.references, timeout_s or self._timeout_s)
             stored = Substitution(secrets, reveal=True).value(stored)
         restored: JSON = with_texts(stored, _unescape_text, _unescape_key)
         return restored

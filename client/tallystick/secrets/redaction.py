@@ -16,7 +16,7 @@ import orjson
 
 from tallystick._model.binary import START_UTF8
 from tallystick._model.json import decode, dumps
-from tallystick._model.secret import SECRET
+from tallystick._model.secret import SECRET, Secret
 from tallystick.errors import Corrupt, Invalid, Reason
 from tallystick.secrets.limits import MIN_CHARS, REMEMBERED
 from tallystick.secrets.references import (
@@ -138,6 +138,8 @@ class _Pass:
     keep_types: bool = False
 
     def value(self, value: Any) -> Any:
+        if isinstance(value, Secret):
+            value = value.to_json()
         if isinstance(value, str):
             return self._string(value)
         if isinstance(value, bytes):

@@ -139,7 +139,7 @@ def guard():
         made = Guard([Env("KEY")], kinds=False, clock=time.monotonic, timeout_s=30)
         made.redaction.remember("env:KEY", VALUE)
         yield made
-        made.resolver.close()
+        made.fetcher.close()
 
 
 PARTS = [VALUE, json.dumps(VALUE), MARK, "{{secret!:env:KEY}}", "{{secret", "$secret", "!", "env:KEY", "{", "\ufdd0"]

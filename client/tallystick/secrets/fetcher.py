@@ -15,7 +15,7 @@ from tallystick.secrets.references import REFERENCE
 from tallystick.secrets.sources import SecretSource
 
 
-class Resolver:
+class Fetcher:
     """The sources of one client. Values are passed on as `Secret`, so that no traceback shows one as a variable."""
 
     def __init__(self, sources: Sequence[SecretSource], redaction: Redaction, clock: Callable[[], float]) -> None:
