@@ -69,6 +69,7 @@ from tallystick.contexts.delivery import Ack
 from tallystick.contexts.node_records import BlameLine, Compaction, ContextMeasure, Edit, Overlap, Verified, Version
 from tallystick.contexts.presence import Presence, Present
 from tallystick.contexts.rejected_edits import Refusal
+from tallystick.contexts.resolve_overlaps import Resolver
 from tallystick.contexts.snapshot_reader import At
 from tallystick.contexts.stored_context import StoredContext
 from tallystick.contexts.subscribers import ChangeOrLagged
@@ -104,7 +105,6 @@ from tallystick.schemas.migration_results import Brought, MigrationReport, OnPro
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot
 from tallystick.schemas.registry import AnyCompatibility, AnySchema, Schemas
 from tallystick.secrets.client_secrets import Secrets
-from tallystick.secrets.resolver import Resolver
 from tallystick.secrets.sources import SecretSource
 from tallystick.steps.change import StepOperations
 from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed
