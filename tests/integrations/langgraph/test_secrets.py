@@ -1,0 +1,31 @@
+"""The saver with a client that redacts: checkpoints stay readable, and have references."""
+
+from __future__ import annotations
+
+import pytest
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph
+
+import tallystick
+from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.secrets import Env
+
+VALUE = "planted-0123456789abcdef01234567"
+
+
+@pytest.mark.parametrize("size", [0, 1_500_000])
+async def test_a_secret_in_a_message_is_stored_as_its_reference(endpoints, namespace, new_saver, monkeypatch, size):
+    monkeypatch.setenv("CRM_KEY", VALUE)
+    graph = StateGraph(MessagesState)
+    graph.add_node("answer", lambda _: {"messages": [AIMessage("x" * size + VALUE)]})
+    graph.add_edge(START, "answer")
+    config = {"configurable": {"thread_id": "t"}}
+    async with tallystick.connect(endpoints, namespace=namespace, secrets=[Env("CRM_KEY")]) as client:
+        await client.secrets.resolve({"$secret": "env:CRM_KEY"})
+        async with TallystickSaver(client) as saver:
+            for _ in range(2):
+                await graph.compile(saver).ainvoke({"messages": [("user", VALUE)]}, config)
+    history = list(graph.compile(new_saver()).get_state_history(config))
+    texts = [message.content.lstrip("x").replace(" ", "") for message in history[0].values["messages"]]
+    assert texts == ["{{secret:env:CRM_KEY}}"] * 4
+    assert VALUE not in repr(history)
