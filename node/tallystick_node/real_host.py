@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 
 from tallystick._rpc.channels import open_channel
+from tallystick_node.config.key_settings import key_variables
 from tallystick_node.consensus.sync_thread import SyncThread
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME
 from tallystick_node.contexts.worker.supervisor import Supervisor
@@ -19,7 +20,6 @@ from tallystick_node.contexts.worker.worker_process import WorkerSubprocess
 from tallystick_node.host import Options
 from tallystick_node.storage import limits
 from tallystick_node.storage.encryption.database_keys import keys_for
-from tallystick_node.storage.encryption.master_keys import split_setting
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import open_identity
 from tallystick_node.storage.state.database import Database
@@ -47,8 +47,7 @@ class RealHost:
     """
 
     def __init__(self, key_settings: Iterable[str | None] = ()) -> None:
-        places = (split_setting(setting) for setting in key_settings if setting)
-        self._hidden_variables = _SECRET_VARIABLES | {location for scheme, location in places if scheme == "env"}
+        self._hidden_variables = _SECRET_VARIABLES | set(key_variables(*key_settings))
         self.files: FileSystem = RealFiles()
 
     def clock(self) -> float:

@@ -61,9 +61,10 @@ async def serve(
         signals.listen()
     try:
         async with _health_checks(config, signals):
-            keys = None if master_keys is None else await _open_keys(config, master_keys, signals.came)
+            machine = host or RealHost([config.encryption_key, config.encryption_old_key])
+            keys = None if master_keys is None else await _open_keys(config, machine, master_keys, signals.came)
             while runs_again and not signals.came.is_set():
-                machine, encryption = host or RealHost([config.encryption_key, config.encryption_old_key]), PLAIN
+                encryption = PLAIN
                 if keys is not None:  # on a thread, so that health checks are answered
                     encryption = await asyncio.to_thread(prepare_encryption, config, machine, keys)
                 async with open_node(config, machine, stopping=signals.came, encryption=encryption) as node:
@@ -85,7 +86,9 @@ async def serve(
         signals.ignore()
 
 
-async def _open_keys(config: NodeConfig, master_keys: Callable[[], MasterKeys], stopping: asyncio.Event) -> NodeKeys:
+async def _open_keys(
+    config: NodeConfig, host: Host, master_keys: Callable[[], MasterKeys], stopping: asyncio.Event
+) -> NodeKeys:
     """Open the keyring on a thread that the exit doesn't wait for: a key service may not answer for a minute.
 
     Raises:
@@ -93,10 +96,11 @@ async def _open_keys(config: NodeConfig, master_keys: Callable[[], MasterKeys], 
     """
     result: Future[NodeKeys] = Future()
     result.set_running_or_notify_cancel()
+    now = datetime.fromtimestamp(host.unix_ms() / 1000, UTC)
 
     def open_keys() -> None:
         try:
-            result.set_result(NodeKeys(config.data_folder, master_keys(), datetime.now(UTC)))
+            result.set_result(NodeKeys(config.data_folder, master_keys(), now))
         except BaseException as error:  # noqa: BLE001 - raised again below
             result.set_exception(error)
 

@@ -38,6 +38,8 @@ from tallystick_node.web.server import room_of
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCUMENTED_ENDPOINTS: Final = "127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440"
+ENCRYPTION_PAGE: Final = "docs/operations/encryption.md"
+"""Its commands need a stopped node: `test_encryption_page.py` runs them."""
 PROGRAM_S: Final = 30.0
 PYTEST_S: Final = 120.0  # it starts clusters of its own
 EXAMPLE_TESTS_S: Final = 170.0  # all tests of an example, beside the project's other tests
@@ -55,6 +57,7 @@ RUN: Final = frozenset(
         "context",
         "payload",
         "certs",
+        "keys",
         "verify",
         "backup",
         "restore",
@@ -121,7 +124,7 @@ class Reader:
         try:
             for block in blocks(page):
                 try:
-                    await self._run_block(page, block, names)
+                    await self.run_block(page, block, names)
                 except BaseException as error:
                     error.add_note(f"{page}, the block at line {block.line}")
                     raise
@@ -130,7 +133,7 @@ class Reader:
             if isinstance(client, tallystick.Client):
                 await client.close()
 
-    async def _run_block(self, page: str, block: Block, names: dict[str, object]) -> None:
+    async def run_block(self, page: str, block: Block, names: dict[str, object]) -> None:
         match block.language:
             case "python" if block.file:
                 (self._folder / block.file).write_text(
@@ -230,7 +233,7 @@ class Reader:
         """The node's own reading of it, with files where it wants files."""
         folder = self._folder / "etc"
         folder.mkdir(exist_ok=True)
-        for name in re.findall(r"/etc/tallystick/([a-z-]+\.pem)", text):
+        for name in re.findall(r"/etc/tallystick/([a-z-]+\.(?:pem|pub))", text):
             (folder / name).touch()
         file = folder / "node.toml"
         file.write_text(text.replace("/etc/tallystick", str(folder)))

@@ -8,9 +8,13 @@ run("keys", "show", tmp_path / "a")
 
 from __future__ import annotations
 
+import asyncio
+import http.client
 import os
+import ssl
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -77,6 +81,27 @@ def set_keys(cluster, node_id, flags):
     node = cluster.nodes[node_id]
     others = [flag for flag in node.plan.flags if not flag.startswith(_KEY_FLAGS)]
     node.plan = replace(node.plan, flags=(*others, *flags))
+
+
+def serve_metrics(cluster, addresses):
+    """Give each node of a cluster that hasn't started an HTTP port; return these by node."""
+    ports = {node_id: next(addresses) for node_id in cluster.node_ids}
+    for node_id, node in cluster.nodes.items():
+        node.plan = replace(node.plan, flags=(*node.plan.flags, f"--http-address={ports[node_id]}"))
+    return ports
+
+
+async def metrics(keys, address):
+    context = ssl.create_default_context(cafile=keys.certs / "ca.pem")
+    context.load_cert_chain(keys.certs / "client-client.pem", keys.certs / "client-client-key.pem")
+    host, port = address.split(":")
+
+    def ask():
+        with closing(http.client.HTTPSConnection(host, int(port), context=context, timeout=30)) as connection:
+            connection.request("GET", "/metrics")
+            return connection.getresponse().read().decode()
+
+    return await asyncio.to_thread(ask)
 
 
 def run(*arguments, environment=None):

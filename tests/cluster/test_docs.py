@@ -20,7 +20,7 @@ import pytest_asyncio
 import tallystick
 from tallystick import ops
 from tests.cluster.harness import Cluster
-from tests.cluster.harness_docs import PROGRAM_S, PYTEST_S, ROOT, Reader, blocks, cli_command
+from tests.cluster.harness_docs import ENCRYPTION_PAGE, PROGRAM_S, PYTEST_S, ROOT, Reader, blocks, cli_command
 
 PAGES: Final = (
     "README.md",
@@ -47,7 +47,7 @@ def _endpoints(cluster):
     return ",".join(cluster.endpoint(node_id) for node_id in cluster.node_ids)
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in TLS_PAGES and blocks(page)])
+@pytest.mark.parametrize("page", [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE} and blocks(page)])
 async def test_every_example_of_a_page_runs(
     plain: Cluster, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

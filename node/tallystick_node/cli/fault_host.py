@@ -12,7 +12,7 @@ import json
 import logging
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -35,8 +35,8 @@ class _Faults(NamedTuple):
 class FaultHost(RealHost):
     """`RealHost` with the faults that are named in `folder`. Raises `ConfigError` if the kit did not prepare that."""
 
-    def __init__(self, folder: Path, data_folder: Path) -> None:
-        super().__init__()
+    def __init__(self, folder: Path, data_folder: Path, key_settings: Iterable[str | None] = ()) -> None:
+        super().__init__(key_settings)
         self._path = folder / "faults.json"
         self._known = _Faults()
         self.files = _Files(data_folder / "journal", folder / "synced", lambda: self._faults().journal_max_bytes)

@@ -104,7 +104,7 @@ def _run(config: NodeConfig) -> None:
     if folder := os.environ.get(TEST_MACHINE):
         from tallystick_node.cli.fault_host import FaultHost
 
-        host = FaultHost(Path(folder), config.data_folder)
+        host = FaultHost(Path(folder), config.data_folder, [config.encryption_key, config.encryption_old_key])
     keys = None if config.encryption_key is None else functools.partial(_master_keys, config, config.encryption_key)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -62,6 +62,7 @@ def test_the_known_files_alone_read_the_wall_clock_past_the_host():
         "access/audit/log.py",
         "access/authentication.py",  # defaults, which a node replaces by cluster time
         "access/guard.py",
+        "backups/keys.py",  # the age of data keys that a command makes
         "storage/identity.py",  # `created`, which nothing reads
     }
 

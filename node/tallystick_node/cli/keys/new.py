@@ -57,7 +57,7 @@ def _instructions(folder: Path, only: str | None) -> str:
         files.append(MASTER_NAME)
         settings.append(f"encryption_key = {json.dumps(f'file:{folder / MASTER_NAME}', ensure_ascii=False)}")
     if only == "master":
-        settings.append('encryption_old_key = "<the former encryption_key>"')
+        settings.append('encryption_old_key = "<the former encryption_key>"  # not after `tallystick keys recover`')
     else:
         files.append(PUBLIC_NAME)
         settings.append(f"recovery_key = {json.dumps(str(folder / PUBLIC_NAME), ensure_ascii=False)}")
