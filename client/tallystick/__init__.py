@@ -111,6 +111,7 @@ if TYPE_CHECKING:
     from tallystick.agents.append_stream import AppendStream, PendingAppend
     from tallystick.agents.supervisor import Supervisor, supervise
     from tallystick.contexts.context import Context
+    from tallystick.erasure import Erasure, Leftover
     from tallystick.history.apply_merge import MergeResult
     from tallystick.history.history import History
     from tallystick.leases.lease import Lease
@@ -213,6 +214,7 @@ _NAMES: Final = {
     "leases.lease": ("Lease",),
     "payloads.payloads": ("Payloads",),
     "payloads.values": ("PayloadInfo", "PayloadProgress"),
+    "erasure": ("Erasure", "Leftover"),
     "retention": (
         "CompactedLog",
         "RetainedLog",
@@ -293,6 +295,7 @@ __all__ = [
     "DeletedEvent",
     "Denied",
     "EndpointStatus",
+    "Erasure",
     "Event",
     "Evidence",
     "ForkedEvent",
@@ -304,6 +307,7 @@ __all__ = [
     "LeaseChange",
     "LeaseEvent",
     "LeaseInfo",
+    "Leftover",
     "LogPoint",
     "Member",
     "MemberInfo",

@@ -85,6 +85,7 @@ from tallystick.contexts.views.set import Element, SetView
 from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.text_anchor import TextAnchor
 from tallystick.contexts.views.values import Value, ValueLike
+from tallystick.erasure import Erasure
 from tallystick.history.apply_merge import MergeResult
 from tallystick.history.diff import StateChange
 from tallystick.history.history import History, Point
@@ -891,6 +892,28 @@ class SyncAgent:
         return self._portal.run(
             self._inner.delete(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)
         )
+
+    def erase(self, *, wait_s: float = 300.0, timeout_s: float | None = None) -> Erasure:
+        """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
+
+        It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
+        archives, copies of the agent and shared contexts are not changed.
+
+        Example:
+            done = client.agent("customer-812").erase()
+            assert done.is_complete, (done.unfinished, done.leftovers)
+
+        Args:
+            wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
+            timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
+
+        Raises:
+            NotFound: there never was such an agent.
+            StaleOwner: another client holds the lease.
+            Invalid: this object is on a branch.
+            Unavailable: `BEHIND`, not all nodes are upgraded to this version.
+        """
+        return self._portal.run(self._inner.erase(wait_s=wait_s, timeout_s=timeout_s))
 
     def outbox(
         self,

@@ -19,6 +19,7 @@ from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.causality import CausalityServicer
 from tallystick_node.api.cluster import ClusterServicer, MemberServicer
 from tallystick_node.api.contexts import ContextServicer
+from tallystick_node.api.erasures import ErasureServicer
 from tallystick_node.api.headers import Headers
 from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.api.logs import StateServicer
@@ -63,6 +64,8 @@ from tallystick_node.services.access import AccessService, report_missing_tls
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.branches import BranchService
 from tallystick_node.services.causality import CausalityService
+from tallystick_node.services.erased_files import ErasedFiles
+from tallystick_node.services.erasures import ErasureService
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.leases import LeaseService
 from tallystick_node.services.logs import LogService
@@ -175,6 +178,9 @@ class NodeParts:
 
     def _publish(self, events: Sequence[Event], position: int) -> None:
         self.feed.publish(events, position)
+        if self.erased_files.notice():
+            self.feed.drop_events()
+            self.database.reads.drop_states()
         if not events:  # a snapshot replaced the state
             self.lease_expiry.reset()
         self._registry.on_events(events)
@@ -197,6 +203,9 @@ class NodeParts:
             lambda: replica.kernel.is_leader,
             self.time.removal_unix_ms,
             config.payload_grace_s,
+        )
+        self.erased_files = ErasedFiles(
+            self.database, self._data.journal, replica, self.runner, self._host.files, config.disk_reserve_bytes
         )
         self._retention = RetentionService(log, reads.retention, self.time.unix_ms, lambda: replica.version)
         self._log_reader = LogReader(log, reads)
@@ -366,6 +375,7 @@ class NodeParts:
             backups=self._backup_service(),
             access=self._access_service(headers),
             maintenance=self.maintenance,
+            erasures=self._erasure_service(headers),
             interceptors=self._interceptors,
             reads=ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
             guard=self.guard,
@@ -377,6 +387,14 @@ class NodeParts:
         stored = self.database.reads.access
         service = AccessService(self._log, stored, self.access, self.time.unix_ms, lambda: self.replica.version)
         return AccessServicer(service, headers)
+
+    def _erasure_service(self, headers: Headers) -> ErasureServicer:
+        service = ErasureService(
+            self._log, self.database.reads.erasures, self.time.unix_ms, lambda: self.replica.version
+        )
+        return ErasureServicer(
+            service, self.erased_files, self._config, self._host.files, lambda: self.replica.members, headers
+        )
 
     def _backup_service(self) -> BackupServicer:
         database, documents = self.database, self._config.data_folder / DOCUMENTS_NAME / DOCUMENTS_FILE_NAME

@@ -126,6 +126,7 @@ class Node:
                     tasks.create_task(self._parts.catch_up.run(), name="catch up"),
                     tasks.create_task(self._parts.member_data.run(self._parts.links), name="member data"),
                     tasks.create_task(self._until_fatal(), name="until fatal"),
+                    tasks.create_task(self._parts.erased_files.run(), name="erased files"),
                 ]
                 if self._config.health_address is not None:
                     running.append(tasks.create_task(self._parts.readiness.run(), name="readiness"))

@@ -221,6 +221,7 @@ CASES: list[Case] = [
     *_cases("Status", {}, Want("status", {})),
     *_cases("AddMember PromoteMember RemoveMember ReplaceMember CompactFiles", {}, Want("operate", {})),
     *_cases("TransferLeadership", {"to_node_id": "not valid"}, Want("operate", {})),
+    *_cases("EraseAgent GetErasure", ONE, named("delete", "one"), Want("operate", {})),
     *_cases("Backup", {}, Want("backup", {})),
     *_cases("GetAccess SetAccess", {}, Want("admin", {})),
     *_cases("WhoAmI", {}),

@@ -27,6 +27,7 @@ from tallystick.v1 import (
     causality_pb2_grpc,
     cluster_pb2_grpc,
     context_pb2_grpc,
+    erasure_pb2_grpc,
     lease_pb2_grpc,
     maintenance_pb2_grpc,
     payload_pb2_grpc,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from tallystick.v1.causality_pb2_grpc import CausalityServiceAsyncStub
     from tallystick.v1.cluster_pb2_grpc import ClusterServiceAsyncStub, MemberServiceAsyncStub
     from tallystick.v1.context_pb2_grpc import ContextServiceAsyncStub
+    from tallystick.v1.erasure_pb2_grpc import ErasureServiceAsyncStub
     from tallystick.v1.lease_pb2_grpc import LeaseServiceAsyncStub
     from tallystick.v1.maintenance_pb2_grpc import MaintenanceServiceAsyncStub
     from tallystick.v1.payload_pb2_grpc import PayloadServiceAsyncStub
@@ -128,6 +130,7 @@ class Endpoint:
     access: AccessServiceAsyncStub
     backups: BackupServiceAsyncStub
     maintenance: MaintenanceServiceAsyncStub
+    erasures: ErasureServiceAsyncStub
 
     def __init__(
         self,
@@ -238,6 +241,7 @@ class Endpoint:
             self.retention = retention_pb2_grpc.RetentionServiceStub(channel)
             self.access = access_pb2_grpc.AccessServiceStub(channel)
             self.backups = backup_pb2_grpc.BackupServiceStub(channel)
+            self.erasures = erasure_pb2_grpc.ErasureServiceStub(channel)
             self.maintenance = maintenance_pb2_grpc.MaintenanceServiceStub(channel)
         return self._channel
 

@@ -12,8 +12,10 @@ from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike
 from tallystick._model.listings import QUESTIONS, BranchInfo
 from tallystick._model.log import Consistency, Revision
+from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick.agents.history_remover import HistoryRemover
 from tallystick.branches import Branches
+from tallystick.erasure import Erasure, ErasureWait
 from tallystick.errors import AlreadyExists, Invalid, Reason, TallystickError
 from tallystick.history.diff import StateChange
 from tallystick.history.history import History, Point
@@ -28,7 +30,7 @@ from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.runs import Runs, Submit
 from tallystick.runs.scope import Scope
-from tallystick.v1 import branch_pb2, state_pb2
+from tallystick.v1 import branch_pb2, erasure_pb2, state_pb2
 
 ResultT = TypeVar("ResultT")
 
@@ -299,6 +301,43 @@ class Agent(HistoryRemover):
         self._forget_log()
         await self._withdraw_questions(None)
         return convert.revision(answer.revision)
+
+    async def erase(self, *, wait_s: float = 300.0, timeout_s: float | None = None) -> Erasure:
+        """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
+
+        It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
+        archives, copies of the agent and shared contexts are not changed.
+
+        Example:
+            done = await client.agent("customer-812").erase()
+            assert done.is_complete, (done.unfinished, done.leftovers)
+
+        Args:
+            wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
+            timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
+
+        Raises:
+            NotFound: there never was such an agent.
+            StaleOwner: another client holds the lease.
+            Invalid: this object is on a branch.
+            Unavailable: `BEHIND`, not all nodes are upgraded to this version.
+        """
+        if not wait_s >= 0:
+            raise Invalid("wait_s must be at least 0 seconds", metadata={"field": "wait_s"})
+        request = erasure_pb2.EraseAgentRequest(
+            agent=self._ref, idempotency_key=self._calls.key(None), epoch=self._fence.epoch, actor=self._actor
+        )
+        with needs_upgraded_nodes("erasing an agent"):
+            answer = await self._write(lambda node: node.erasures.EraseAgent, request, timeout_s)
+            while not answer.number:  # the agent's lease has ended with it
+                answer = await self._calls.write(
+                    lambda node: node.erasures.EraseAgent, request, key=request.idempotency_key, timeout_s=timeout_s
+                )
+        self._calls.session.saw(answer.revision)
+        self._calls.versions.forget(self.name)
+        self._calls.observing.remove_log(self.name)
+        self._forget_log()
+        return await ErasureWait(self._calls, self._ref, answer).result(wait_s)
 
     def outbox(
         self,

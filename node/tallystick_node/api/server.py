@@ -27,6 +27,8 @@ from tallystick.v1 import (
     cluster_pb2_grpc,
     context_pb2,
     context_pb2_grpc,
+    erasure_pb2,
+    erasure_pb2_grpc,
     lease_pb2,
     lease_pb2_grpc,
     maintenance_pb2,
@@ -60,6 +62,7 @@ from tallystick_node.api.call_stream import CallServicer
 from tallystick_node.api.causality import CausalityServicer
 from tallystick_node.api.cluster import ClusterServicer, MemberServicer
 from tallystick_node.api.contexts import ContextServicer
+from tallystick_node.api.erasures import ErasureServicer
 from tallystick_node.api.guard.handlers import GuardedMethods
 from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.api.logs import StateServicer
@@ -92,6 +95,7 @@ _CAUSALITY: Final = causality_pb2.DESCRIPTOR.services_by_name["CausalityService"
 _RETENTION: Final = retention_pb2.DESCRIPTOR.services_by_name["RetentionService"].full_name
 _SCHEMAS: Final = schema_pb2.DESCRIPTOR.services_by_name["SchemaService"].full_name
 _CLUSTER: Final = cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name
+_ERASURES: Final = erasure_pb2.DESCRIPTOR.services_by_name["ErasureService"].full_name
 _MAINTENANCE: Final = maintenance_pb2.DESCRIPTOR.services_by_name["MaintenanceService"].full_name
 _MEMBER: Final = cluster_pb2.DESCRIPTOR.services_by_name["MemberService"].full_name
 
@@ -145,6 +149,7 @@ class ClientServer:
         interceptors: Sequence[grpc.aio.ServerInterceptor[Any, Any]] = (),
         reads: ReadServicer | None = None,
         guard: Guard | None = None,
+        erasures: ErasureServicer | None = None,
     ) -> None:
         guard = guard or _without_rules()
         limit = self.limit = CallLimit(max_concurrent_calls)
@@ -203,6 +208,9 @@ class ClientServer:
         if maintenance is not None:
             maintenance_pb2_grpc.add_MaintenanceServiceServicer_to_server(maintenance, server)
             services.append(_MAINTENANCE)
+        if erasures is not None:
+            erasure_pb2_grpc.add_ErasureServiceServicer_to_server(erasures, server)
+            services.append(_ERASURES)
         self._services = tuple(services)
         """Names for health checks."""
         self._health = HealthServicer()

@@ -23,6 +23,7 @@ from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.copy import copy
 from tallystick_node.cli.edit import edit_state
+from tallystick_node.cli.erase import erase
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.export import export_log
 from tallystick_node.cli.history import merge, redo, revert, show_diff, undo
@@ -307,6 +308,7 @@ for _command in (
     delete_branch,
     delete_checkpoint,
     delete_team,
+    erase,
     compact,
     copy,
 ):

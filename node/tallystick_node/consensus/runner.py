@@ -74,6 +74,7 @@ class Runner(Generic[Result]):
         self._reader: asyncio.Future[None] | None = None
         self._reader_number = 0
         self._state_exchange: tuple[Callable[[], bool], asyncio.Future[bool]] | None = None
+        self._one_exchange = asyncio.Lock()
         self._loading: asyncio.Future[None] | None = None
         """Done once the data is loaded that the next entries need."""
         self._leader_changed = asyncio.Event()
@@ -223,10 +224,11 @@ class Runner(Generic[Result]):
 
         If it returns True, the replica continues from the replaced state. An exception that it raises ends `run`.
         """
-        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._state_exchange = (exchange, done)
-        self._wake.set()
-        return await done
+        async with self._one_exchange:
+            done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            self._state_exchange = (exchange, done)
+            self._wake.set()
+            return await done
 
     def _unavailable_error(self) -> TallystickError:
         if self._stopping:

@@ -237,6 +237,9 @@ PUT_CHUNKS_BYTES: Final = 1024 * 1024
 MUTATION_PAYLOADS: Final = 1000
 """Payloads that one mutation or checkpoint refers to."""
 
+ERASE_UPLOAD_MS: Final = 600_000
+"""An erasure spares payloads and chunks that were stored again within this time, after the agent's last write."""
+
 COLLECTED_AT_ONCE: Final = 1000
 """Payloads, and chunks, removed by one command."""
 

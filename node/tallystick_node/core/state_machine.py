@@ -20,6 +20,7 @@ from tallystick_node.core import (
     checkpoint_deletions,
     contexts,
     copies,
+    erasures,
     leases,
     payloads,
     retention,
@@ -56,6 +57,7 @@ from tallystick_node.core.context_types import (
     WriterIdsResult,
 )
 from tallystick_node.core.copies import CopyAgent, CopyResult
+from tallystick_node.core.erasures import EraseAgent, EraseResult
 from tallystick_node.core.leases import (
     AcquireLease,
     ExpireLease,
@@ -138,6 +140,7 @@ Unchecked: TypeAlias = (
     | RetentionCommand
     | RegisterSchema
     | SetAccess
+    | EraseAgent
 )
 """A command without the position of the access rules."""
 
@@ -194,6 +197,7 @@ Outcome: TypeAlias = (
     | RetentionOutcome
     | SchemaResult
     | AccessResult
+    | EraseResult
     | OlderRules
     | Refusal
 )
@@ -241,6 +245,8 @@ def _decide(tables: Tables, command: Unchecked) -> Applied:
                 return schemas.decide(tables, command)
             case SetAccess():
                 return access.decide(tables, command)
+            case EraseAgent():
+                return erasures.decide(tables, command)
             case _:
                 return contexts.decide(tables, command)
     except Refused as refused:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.checkpoint_deletions import CheckpointDeletionTables
     from tallystick_node.core.context_types import ContextTables
     from tallystick_node.core.copies import CopyTables
+    from tallystick_node.core.erasures import ErasureTables
     from tallystick_node.core.leases import LeaseTables
     from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
     from tallystick_node.core.merges import MergeTables
@@ -81,6 +82,9 @@ class Tables(Protocol):
 
     @property
     def access(self) -> AccessTables: ...
+
+    @property
+    def erasures(self) -> ErasureTables: ...
 
     def add_event(self, event: PlainEvent) -> None:
         """Add an event that belongs to no log, at the next position."""

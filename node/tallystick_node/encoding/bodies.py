@@ -28,6 +28,7 @@ from tallystick_node.core.context_types import (
     StartEpoch,
 )
 from tallystick_node.core.copies import CopyAgent
+from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Checkpoint, DeleteAgent
 from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
@@ -92,6 +93,7 @@ _FORMATS: Final[Mapping[type[Command], _Format]] = {
     DeleteBranch: _format(DeleteBranch, log_pb2.DeleteBranch),
     DeleteCheckpoints: _format(DeleteCheckpoints, log_pb2.DeleteCheckpoints),
     CopyAgent: _format(CopyAgent, log_pb2.CopyAgent),
+    EraseAgent: _format(EraseAgent, log_pb2.EraseAgent),
     SetAccess: _format(SetAccess, log_pb2.SetAccess),
     AcquireLease: _format(AcquireLease, log_pb2.AcquireLease),
     RenewLease: _format(RenewLease, log_pb2.RenewLease),

@@ -23,6 +23,7 @@ from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.branches import DeleteBranch, Fork, ForkTeam
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.copies import CopyAgent
+from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
 from tallystick_node.core.names import check_name
@@ -44,7 +45,7 @@ from tallystick_node.encoding.fields import check_bytes, check_idempotency, chec
 from tallystick_node.encoding.leases import encode_lease_command
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.encoding.payloads import encode_payload_command
-from tallystick_node.encoding.receipts import decode_agent_deletions, encode_receipt_command
+from tallystick_node.encoding.receipts import decode_agent_deletions, encode_erasure, encode_receipt_command
 from tallystick_node.encoding.retention import encode_retention_command
 from tallystick_node.encoding.schemas import encode_schema_command
 from tallystick_node.encoding.steps import encode_step_command
@@ -109,6 +110,8 @@ def encode_command(command: Command) -> bytes:
         return _serialized(encode_retention_command(command))
     if isinstance(command, (DeleteAgents, DeleteCheckpoints, CopyAgent)):
         return _serialized(encode_receipt_command(command))
+    if isinstance(command, EraseAgent):
+        return _serialized(encode_erasure(command))
     if isinstance(command, SetAccess):
         return _serialized(encode_access_command(command))
     if isinstance(command, Checked):

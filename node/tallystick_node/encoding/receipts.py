@@ -1,4 +1,4 @@
-"""Check and encode the commands that have receipts: deletions of several agents and of checkpoints, and copies."""
+"""Check and encode the commands with receipts: deletions of several agents and of checkpoints, copies, erasures."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tallystick_node.core import limits
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.copies import CopyAgent
+from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import ReceiptCommand
 from tallystick_node.core.transactions import Transact
@@ -75,6 +76,19 @@ def encode_receipt_command(command: ReceiptCommand) -> log_pb2.Command:
         check_count("names", len(command.names), limits.DELETED_CHECKPOINTS)
         for name in command.names:
             check_name("name", name)
+    return encode_fields(command)
+
+
+def encode_erasure(command: EraseAgent) -> log_pb2.Command:
+    """Encode an erasure.
+
+    Raises:
+        Invalid: a name or the key breaks a rule.
+    """
+    check_target(command.target)
+    check_bytes("actor", command.actor.encode(), limits.ACTOR_BYTES)
+    check_idempotency(command.idempotency)
+    check_name("questions", command.questions)
     return encode_fields(command)
 
 

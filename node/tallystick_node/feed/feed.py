@@ -102,6 +102,10 @@ class Feed:
         else:
             self._waiters.wake_all()
 
+    def drop_events(self) -> None:
+        """Drop the events in memory. Watchers that lack some read them from the database, which has no erased ones."""
+        self._ring.clear()
+
     def watch(self, wanted: EventFilter, after: int | None = None) -> AsyncGenerator[Batch, None]:
         """Yield matching events after a position, or from now on.
 

@@ -57,6 +57,10 @@ class EventRing:
             self._drop_to(self._floor + 1)
         return True
 
+    def clear(self) -> None:
+        """Drop all events."""
+        self._drop_to(self._head)
+
     def after(self, cursor: int) -> Iterator[Event]:
         """Yield the events after a cursor that is not before the floor. Stop iterating before the next `extend`."""
         for position in range(cursor + 1, self._head + 1):

@@ -191,6 +191,7 @@ class Command(_message.Message):
     DELETE_CHECKPOINTS_FIELD_NUMBER: _builtins.int
     COPY_AGENT_FIELD_NUMBER: _builtins.int
     SET_ACCESS_FIELD_NUMBER: _builtins.int
+    ERASE_AGENT_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     time_unix_ms: _builtins.int
     """cluster time of the proposal"""
@@ -269,6 +270,8 @@ class Command(_message.Message):
     def copy_agent(self) -> Global___CopyAgent: ...
     @_builtins.property
     def set_access(self) -> Global___SetAccess: ...
+    @_builtins.property
+    def erase_agent(self) -> Global___EraseAgent: ...
     def __init__(
         self,
         *,
@@ -308,15 +311,16 @@ class Command(_message.Message):
         delete_checkpoints: Global___DeleteCheckpoints | None = ...,
         copy_agent: Global___CopyAgent | None = ...,
         set_access: Global___SetAccess | None = ...,
+        erase_agent: Global___EraseAgent | None = ...,
         access: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_access", b"set_access", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_access", b"set_access", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_access", b"set_access", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_access", b"set_access", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__access: _TypeAlias = _typing.Literal["access"]  # noqa: Y015
     _WhichOneofArgType__access: _TypeAlias = _typing.Literal["_access", b"_access"]  # noqa: Y015
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__access) -> _WhichOneofReturnType__access | None: ...
@@ -1900,3 +1904,39 @@ class SetAccess(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetAccess: _TypeAlias = SetAccess  # noqa: Y015
+
+@_typing.final
+class EraseAgent(_message.Message):
+    """Deletes an agent with its questions and payloads, and makes each node clean its files. Needs version 4."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    QUESTIONS_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    questions: _builtins.str
+    """name prefix of the agents that hold its questions"""
+    epoch: _builtins.int
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def idempotency(self) -> Global___Idempotency: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        questions: _builtins.str = ...,
+        idempotency: Global___Idempotency | None = ...,
+        epoch: _builtins.int = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "idempotency", b"idempotency", "questions", b"questions", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseAgent: _TypeAlias = EraseAgent  # noqa: Y015

@@ -113,6 +113,11 @@ def _copy_agent(request: Any) -> Sequence[Need]:
     return (_agent_need(WRITE, request.agent.namespace, request.name, request), *_agent(READ)(request))
 
 
+def _erase(request: Any) -> Sequence[Need]:
+    """An erasure makes every node rewrite its database, and its progress shows members and paths."""
+    return (*_agent(DELETE)(request), Need.in_cluster(Right.OPERATE))
+
+
 def _renew_leases(request: Any) -> Sequence[Need]:
     return [_agent_need(WRITE, each.agent.namespace, each.agent.agent, each) for each in request.leases]
 
@@ -302,6 +307,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
         TransferLeadership=_cluster(Right.OPERATE),
     ),
     **_rows("MaintenanceService", CompactFiles=_cluster(Right.OPERATE)),
+    **_rows("ErasureService", EraseAgent=_erase, GetErasure=_erase),
     **_rows("BackupService", Backup=_cluster(Right.BACKUP)),
     **_rows(
         "AccessService",

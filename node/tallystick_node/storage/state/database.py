@@ -11,8 +11,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -32,6 +32,7 @@ from tallystick_node.storage.state.meta import RecentDigests, load_members, load
 from tallystick_node.storage.state.past_states import PastStates, changed_logs, rebuild_cost, rebuild_state
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.rebuild import RebuiltState
+from tallystick_node.storage.state.rewrite import rewrite
 from tallystick_node.storage.state.sql_schema import open_sql, prepare
 from tallystick_node.storage.state.tables import SqlTables
 from tallystick_node.storage.state.verify import verify
@@ -57,6 +58,7 @@ class Database:
         applied_index, applied_term: the last applied entry; 0 before the first.
         digest: running digest of all committed events. Replicas have the same digest at the same applied index.
         members: the encoded members from the last entry that changed them; None before the first.
+        kept_index: `durable_index` stays at or below it, so that the journal keeps the entries after it.
     """
 
     applied_index: int
@@ -81,6 +83,7 @@ class Database:
         self._exporting = threading.Lock()
         self._checkpointing = WalCheckpoint(path)
         self._one_checkpoint = threading.Lock()
+        self.kept_index: int | None = None
         self._durable_index = 0
         self._mark = mark
         self._committing = Committing(sql, self._tables, self._checkpointing.committing, waiting_commands, mark)
@@ -128,7 +131,7 @@ class Database:
     @property
     def durable_index(self) -> int:
         """All entries up to this index are applied and synced."""
-        return self._durable_index
+        return self._durable_index if self.kept_index is None else min(self._durable_index, self.kept_index)
 
     @property
     def recorded_entry(self) -> AppliedEntry | None:
@@ -149,6 +152,19 @@ class Database:
     def size_bytes(self) -> int:
         """Size of the database including its WAL."""
         return _file_size(self.path) + self.wal_bytes
+
+    @property
+    def used_bytes(self) -> int:
+        """Size of the database without its free pages."""
+        pages, free, size = (
+            int(self._sql.rows(f"PRAGMA {name}")[0][0]) for name in ("page_count", "freelist_count", "page_size")
+        )
+        return (pages - free) * size
+
+    @property
+    def is_exporting(self) -> bool:
+        """Whether `pause_and_wait` may stop a copy now."""
+        return self._exporting.locked()
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -219,11 +235,21 @@ class Database:
             DiskFullError: there is no space for the copy.
             DatabaseDamagedError: the database is damaged.
         """
+        with self._copying() as sql:
+            return export(sql, target, lambda: self._others.is_paused)
+
+    def rewrite(self, target: Path) -> None:
+        """As `export`, but copy only the rows, without anything that is left of deleted ones."""
+        with self._copying() as sql:
+            rewrite(sql, target, lambda: self._others.is_paused)
+
+    @contextmanager
+    def _copying(self) -> Iterator[SqliteConnection]:
         with self._others.track() as may_work, self._exporting:
             if not may_work:
                 raise ExportStoppedError(f"{self.path} is being replaced")
             with closing(open_sql(self.path, busy_timeout_s=_EXPORT_BUSY_TIMEOUT_S)) as sql:
-                return export(sql, target, lambda: self._others.is_paused)
+                yield sql
 
     def missing_states(self, commands: Iterable[Command]) -> list[LogRecord]:
         """Return the logs whose states the commands need, if these are not in memory and take long to rebuild."""

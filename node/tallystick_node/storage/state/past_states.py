@@ -135,6 +135,11 @@ class PastStates:
             task.add_done_callback(lambda ended: self._ended(hash_, ended))
         return await asyncio.shield(task)
 
+    def clear(self) -> None:
+        """Drop all cached states."""
+        self._kept.clear()
+        self.kept_bytes = 0
+
     async def _make(self, log_number: int, seq: int, hash_: bytes) -> bytes | None:
         async with self._turn:
             state = await asyncio.to_thread(self._json, log_number, seq, hash_)

@@ -90,6 +90,7 @@ class StateQueries:
         steps: queries of steps.
         teams: queries of team checkpoints.
         access: the access document.
+        erasures: queries of erasures.
         payloads: queries of payloads.
         causality: queries whether one mutation happened before another.
         merges: queries of merges of branches.
@@ -110,6 +111,7 @@ class StateQueries:
         self.steps = StepQueries(sql, tables, tables.steps)
         self.teams = tables.teams
         self.access = tables.access
+        self.erasures = tables.erasures
         self.payloads = PayloadQueries(sql, tables.payloads)
         self.causality = CausalityQueries(sql, tables)
         self.merges = MergeQueries(sql, tables, tables.merges)
@@ -117,6 +119,11 @@ class StateQueries:
         self.log_lists = LogQueries(sql)
         self.registry = SchemaQueries(sql, tables, tables.schemas)
         self.replays = Replays(sql, tables, past_states)
+
+    def drop_states(self) -> None:
+        """Drop the cached states of earlier points."""
+        self._past_states.clear()
+        self.replays.clear()
 
     @property
     def agent_count(self) -> int:

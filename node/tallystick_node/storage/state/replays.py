@@ -156,6 +156,11 @@ class Replays:
         while self.kept_bytes > limits.REPLAYS_BYTES and (oldest := next(iter(self._kept.values()))[0]) is not replay:
             self._remove(oldest)
 
+    def clear(self) -> None:
+        """Drop the replays that no reader has."""
+        self._kept.clear()
+        self.kept_bytes = 0
+
     def _remove(self, replay: Replay) -> None:
         of_log = self._kept[replay.log_number]
         of_log.remove(replay)

@@ -34,6 +34,7 @@ from tallystick_node.storage.state.causality import SqlObservationTables
 from tallystick_node.storage.state.checkpoint_deletions import SqlCheckpointDeletionTables
 from tallystick_node.storage.state.contexts import SqlContextTables
 from tallystick_node.storage.state.copies import SqlCopyTables
+from tallystick_node.storage.state.erasures import SqlErasureTables, hashed_key
 from tallystick_node.storage.state.events import find_event
 from tallystick_node.storage.state.head_cache import Heads
 from tallystick_node.storage.state.keys_in_use import KeysInUse
@@ -129,6 +130,7 @@ class SqlTables:
         self.checkpoint_deletions = SqlCheckpointDeletionTables(sql, self)
         self.copies = SqlCopyTables(sql, self)
         self.access = SqlAccessTables(sql, self.flush)
+        self.erasures = SqlErasureTables(sql, self.flush)
         self.replayed = 0
         self.position = 0
         self.last_log = 0
@@ -156,6 +158,7 @@ class SqlTables:
         self._keys_in_use.clear()
         self.schemas.reset()
         self.access.reset()
+        self.erasures.reset()
         self.leases.forget()
         if waiting is None:
             meta, held_count = load_meta(self._sql), self.leases.count_held()
@@ -351,9 +354,9 @@ class SqlTables:
         return int(row[0]) if row is not None else 0
 
     def deletion(self, target: Target, key: str) -> tuple[DeletedEvent | BranchDeletedEvent, bytes] | None:
+        keys = (key, hashed_key(key))
         row = self._sql.row(
-            "SELECT * FROM deletions WHERE namespace = ? AND agent = ? AND key = ?",
-            (target.namespace, target.agent, key),
+            "SELECT * FROM deletions WHERE namespace = ? AND agent = ? AND key IN (?, ?)", (*target[:2], *keys)
         )
         if row is None:
             return None
@@ -361,10 +364,8 @@ class SqlTables:
         position = columns[0]
         check_sum(self._sql.path, f"the deletion at position {position}", stored, *columns)
         event = self.event(position)
-        if not isinstance(event, (DeletedEvent, BranchDeletedEvent)) or (*event.target[:2], columns[4]) != (
-            *target[:2],
-            key,
-        ):
+        is_asked = tuple(columns[1:3]) == target[:2] and columns[4] in keys
+        if not is_asked or not isinstance(event, (DeletedEvent, BranchDeletedEvent)):
             raise DatabaseDamagedError(self._sql.path, f"the event at position {position} is not the expected deletion")
         return event, columns[-1]
 

@@ -1,0 +1,69 @@
+"""Implements `tallystick.v1.ErasureService`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tallystick.v1 import erasure_pb2_grpc
+from tallystick.v1.erasure_pb2 import EraseAgentRequest, EraseAgentResponse, GetErasureRequest, GetErasureResponse
+from tallystick_node.api import calls, messages
+from tallystick_node.api.calls import Context
+from tallystick_node.api.headers import Headers
+from tallystick_node.config.values import NodeConfig
+from tallystick_node.consensus.members import Members
+from tallystick_node.encoding.fields import check_target
+from tallystick_node.services.erased_files import ErasedFiles
+from tallystick_node.services.erased_leftovers import find_leftovers
+from tallystick_node.services.erasures import ErasureService
+from tallystick_node.storage.files import FileSystem
+
+
+class ErasureServicer(erasure_pb2_grpc.ErasureServiceServicer):
+    """Implements `tallystick.v1.ErasureService`."""
+
+    def __init__(
+        self,
+        service: ErasureService,
+        cleaning: ErasedFiles,
+        config: NodeConfig,
+        files: FileSystem,
+        members: Callable[[], Members],
+        headers: Headers,
+    ) -> None:
+        self._service = service
+        self._cleaning = cleaning
+        self._config = config
+        self._files = files
+        self._members = members
+        self._headers = headers
+
+    @calls.unary
+    async def EraseAgent(self, request: EraseAgentRequest, context: Context) -> EraseAgentResponse:  # noqa: N802
+        erased = await self._service.erase(
+            messages.target(request.agent),
+            request.idempotency_key,
+            request.epoch,
+            request.actor,
+            calls.timeout_s(context),
+        )
+        return EraseAgentResponse(
+            header=self._headers.make(),
+            revision=messages.revision(erased.result.position),
+            number=erased.result.number,
+            cluster_id=self._config.cluster_id,
+            members={member.node_id: member.client_endpoint for member in self._members().all},
+            team_checkpoints=erased.team_checkpoints,
+            unreferenced_payloads=erased.unreferenced_payloads,
+        )
+
+    @calls.unary
+    async def GetErasure(self, request: GetErasureRequest, _context: Context) -> GetErasureResponse:  # noqa: N802
+        target = messages.target(request.agent)
+        check_target(target)
+        response = GetErasureResponse(header=self._headers.make(), cluster_id=self._config.cluster_id)
+        if self._cleaning.finished < request.number:
+            response.waits = self._cleaning.waits or "it has not applied the erasure yet"
+            return response
+        for kind, location in await find_leftovers(self._config, self._files, target):
+            response.leftovers.add(kind=kind, location=location)
+        return response

@@ -1,0 +1,87 @@
+"""`tallystick agent erase`: removes an agent's data from the files of all nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import asdict
+from typing import Final
+
+import click
+
+from tallystick import Erasure
+from tallystick_node.cli.confirm import YES, confirm
+from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.output import pluralize, write_json
+from tallystick_node.cli.printable import printable
+from tallystick_node.cli.units import read_duration
+
+NOT_REACHED: Final = (
+    "backups and exports from before the erasure was complete",
+    "copies of the agent, and payloads that other agents refer to",
+    "shared contexts",
+    "outboxes and other files of clients",
+    "data folders of removed nodes",
+    "the names of the agent, its branches and its questions, in audit logs and in the records of deletions and leases",
+)
+
+
+@click.command()
+@AGENT
+@click.option(
+    "--wait", "wait_s", default="5m", show_default=True, callback=read_duration, metavar="DURATION",
+    help="Maximum time to wait for the nodes. They finish by themselves afterwards.",
+)  # fmt: skip
+@YES
+@connection_options
+def erase(connection: Connection, name: str, wait_s: int, yes: bool) -> None:
+    """Delete an agent, and remove its data from the files of all nodes.
+
+    Also for an agent that was deleted before. Each node rewrites its database, and needs free space for a copy. Exits
+    with 3 if a node has not finished, and with 1 if archives or other files are left for you to remove.
+    """
+    if not yes:
+        confirm(f"agent {name} with its branches, questions and payloads")
+    done = asyncio.run(_erase(connection, name, wait_s))
+    if connection.as_json:
+        write_json(_as_json(name, done))
+    else:
+        for line in _lines(name, done):
+            click.echo(printable(line))
+    if done.unfinished:
+        message = f"the erasure is not complete on {', '.join(done.unfinished)}"
+        raise CliError(message, ExitCode.UNAVAILABLE, "A node that runs finishes by itself. Erase again to check that.")
+    if done.leftovers:
+        message = "the erasure is not complete: the files that are listed may have the agent's data"
+        raise CliError(message, ExitCode.REFUSED, "Remove them. Erase again to check that.")
+
+
+async def _erase(connection: Connection, name: str, wait_s: int) -> Erasure:
+    async with connection.open() as client:
+        return await client.agent(name).erase(wait_s=wait_s)
+
+
+def _as_json(name: str, done: Erasure) -> dict[str, object]:
+    return {
+        "agent": name,
+        "revision": str(done.revision),
+        "is_complete": done.is_complete,
+        "finished": done.finished,
+        "unfinished": done.unfinished,
+        "leftovers": [asdict(each) for each in done.leftovers],
+        "team_checkpoints": done.team_checkpoints,
+        "unreferenced_payloads": done.unreferenced_payloads,
+        "not_reached": NOT_REACHED,
+    }
+
+
+def _lines(name: str, done: Erasure) -> list[str]:
+    lines = [f"erased {name} on {', '.join(done.finished) or 'no node yet'}"]
+    lines += [f"not finished on {node_id}: {why}" for node_id, why in done.unfinished.items()]
+    lines += [f"left on {each.node_id}: {each.kind.replace('_', ' ')} {each.location}" for each in done.leftovers]
+    others = [f"the metadata of team checkpoint {each}, which has other agents too" for each in done.team_checkpoints]
+    if done.unreferenced_payloads:
+        others.append(f"{pluralize(done.unreferenced_payloads, 'payload')} of no agent, until the grace time ends")
+    if any(each.kind.endswith("archive") for each in done.leftovers):
+        others.append("archived payloads, in _payloads/ beside the agent's folder")
+    return [*lines, "not reached:", *(f"  {each}" for each in (*others, *NOT_REACHED))]

@@ -1,0 +1,225 @@
+"""After an erasure, remove what is left of deleted rows from this node's files, while the node serves.
+
+1. The journal starts a new segment.
+2. The state is written into a new file, which applies the entries that came meanwhile, and then replaces the database
+   and its WAL as a peer's copy would.
+3. The older segments are removed, and copies of the state that were in use have ended.
+
+Each node does this by itself when the state has more erasures than its files: the database records its own number
+(`storage/state/erasures.py`), and `erased` has that of the rest. So a node finishes after any restart, and does it
+again if it gets a copy from a peer that had not finished.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.consensus.runner import Runner
+from tallystick_node.consensus.settings import APPLY_BATCH_ENTRIES
+from tallystick_node.services.applier import Outcomes, apply_journal
+from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
+from tallystick_node.storage.files import FileSystem, RealFiles, write_whole
+from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.storage.state.database import Database
+from tallystick_node.storage.state.export import ExportStoppedError
+from tallystick_node.storage.state.install import EXPORT_PREFIX, INCOMING_PREFIX, NEXT_NAME, finish_install
+
+log = logging.getLogger(__name__)
+
+MARK_NAME: Final = "erased"
+_COPY_NAME: Final = f"{EXPORT_PREFIX}erase"
+_RECEIVED: Final = (INCOMING_PREFIX, NEXT_NAME)
+
+RETRY_S: Final = 5.0
+SLOW_MEMBERS_S: Final = 5.0
+"""Time for which entries are kept for members that lack them. Those then need a snapshot."""
+_POLL_S: Final = 0.1
+
+
+class ErasedFiles:
+    """Background task that cleans the files of a node after erasures.
+
+    Args:
+        reserve_bytes: disk space to leave free.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        journal: Journal,
+        replica: Replica[Outcomes],
+        runner: Runner[Outcomes],
+        files: FileSystem,
+        reserve_bytes: int,
+    ) -> None:
+        self._database = database
+        self._journal = journal
+        self._replica = replica
+        self._runner = runner
+        self._files = files
+        self._reserve_bytes = reserve_bytes
+        self._folder = database.path.parent
+        self._erasures = database.reads.erasures
+        self._marked = self._read_mark()
+        self._noticed = self._erasures.count
+        self._due = asyncio.Event()
+        self._failure = ""
+        self._step = ""
+        self._segment_for = self._segment_index = 0
+        """The erasure for which the last segment was started, and the applied index then."""
+
+    @property
+    def finished(self) -> int:
+        """Number of the newest erasure of which the files have nothing any more."""
+        return min(self._erasures.rewritten, self._marked)
+
+    @property
+    def waits(self) -> str:
+        """Why the last attempt failed, or else the present step; empty if there is nothing to do."""
+        return self._failure or self._step
+
+    def notice(self) -> bool:
+        """Call it when the state has changed. Return whether it has a new erasure."""
+        count = self._erasures.count
+        if count > self.finished:
+            self._due.set()
+        is_new, self._noticed = count != self._noticed, count
+        return is_new
+
+    async def run(self) -> None:
+        """Clean the files whenever it is necessary, until cancelled."""
+        while True:
+            while self.finished >= self._erasures.count:
+                self._due.clear()
+                await self._due.wait()
+            try:
+                await self._clean(self._erasures.count)
+            except (StorageError, OSError) as error:
+                if isinstance(error, DatabaseDamagedError) and error.path == self._database.path:
+                    raise
+                if str(error) != self._failure:
+                    extra = {"event": "erasure_waits", "why": str(error)}
+                    log.warning("could not remove erased data from the files; retrying", extra=extra)
+                self._failure = str(error)
+                await asyncio.sleep(RETRY_S)
+
+    async def _clean(self, number: int) -> None:
+        index = self._database.applied_index
+        if max(self._marked, self._segment_for) < number:
+            await self._between_cycles(self._journal.start_segment)
+            self._segment_for, self._segment_index = number, index
+        if self._erasures.rewritten < number:
+            self._step = "it is rewriting its database"
+            await self._rewrite()
+        self._failure = ""
+        copies = self._names(EXPORT_PREFIX, *_RECEIVED)
+        if self._marked < number:
+            self._step = "it is removing old segments of its journal"
+            await self._remove_segments(self._segment_index)
+        self._step = "a backup or a snapshot uses an older copy of its database"
+        while copies := copies & self._names(EXPORT_PREFIX, *_RECEIVED):  # noqa: ASYNC110 - files have no event
+            await asyncio.sleep(_POLL_S)
+        await asyncio.to_thread(write_whole, self._files, self._folder / MARK_NAME, b"%d\n" % number)
+        self._marked, self._step = number, ""
+        log.info("removed erased data from the files", extra={"event": "erasure_finished", "number": number})
+
+    async def _rewrite(self) -> None:
+        database, path = self._database, self._folder / _COPY_NAME
+        database.commit()
+        if self._files.free_bytes(self._folder) - self._reserve_bytes < database.used_bytes:
+            raise DiskFullError(errno.ENOSPC, "no space for a copy of the database", str(database.path))
+        database.kept_index = database.applied_index
+        try:
+            await asyncio.to_thread(database.rewrite, path)
+            with contextlib.closing(Database.open(path, checked_bytes=0)) as copy:
+                while (is_behind := self._catch_up(copy, APPLY_BATCH_ENTRIES)) or database.is_exporting:
+                    await asyncio.sleep(0 if is_behind else _POLL_S)  # the replacement would stop a backup's copy
+                await asyncio.to_thread(copy.checkpoint)
+                await self._install(copy)
+        finally:
+            database.kept_index = None
+            for name in self._names(_COPY_NAME):
+                (self._folder / name).unlink(missing_ok=True)
+
+    def _catch_up(self, copy: Database, most_entries: int) -> bool:
+        """Apply entries that the copy lacks, and return whether it lacks more."""
+        if copy.applied_index < self._journal.base_index:
+            raise ExportStoppedError("a peer's copy has replaced the state")
+        apply_journal(copy, self._journal, min(self._database.applied_index, copy.applied_index + most_entries))
+        return copy.applied_index < self._database.applied_index
+
+    async def _install(self, copy: Database) -> None:
+        """Replace the database by the copy. As for a snapshot, an error from its renaming on stops the node."""
+        database, failures = self._database, list[Exception]()
+
+        def exchange() -> None:
+            try:
+                self._stage(copy)
+            except (StorageError, OSError) as error:
+                failures.append(error)
+                database.resume()
+            else:
+                RealFiles().sync_folder(self._folder)
+                database.adopt(lambda: _finish_install(self._folder, self._journal))
+
+        await asyncio.to_thread(database.pause_and_wait)
+        await self._between_cycles(exchange)
+        if failures:
+            raise failures[0]
+
+    def _stage(self, copy: Database) -> None:
+        if self._names(*_RECEIVED):
+            raise ExportStoppedError("a peer's copy is about to replace the state")
+        self._catch_up(copy, self._database.applied_index)
+        if (copy.applied_index, copy.digest) != (self._database.applied_index, self._database.digest):
+            raise StorageError(f"the copy of {self._database.path} differs from it")
+        copy.close()
+        if self._names(f"{_COPY_NAME}-wal"):
+            raise StorageError(f"the WAL of {copy.path} could not be moved into it")
+        RealFiles().replace(copy.path, self._folder / NEXT_NAME)
+
+    async def _remove_segments(self, index: int) -> None:
+        """Remove the segments that have entries up to `index`."""
+        journal, clock = self._journal, asyncio.get_running_loop().time
+        patient_until_s, is_done = clock() + SLOW_MEMBERS_S, False
+
+        def compact() -> None:
+            nonlocal is_done
+            is_done = journal.base_index >= index and not journal.has_pending
+            upto = min(self._database.durable_index, journal.last_index)
+            if clock() < patient_until_s:
+                upto = min(upto, self._replica.kernel.slowest_index)
+            if journal.base_index < index <= upto:
+                journal.compact_to(upto)
+
+        await self._between_cycles(compact)
+        while not is_done:
+            await asyncio.sleep(_POLL_S)
+            await self._between_cycles(compact)
+
+    async def _between_cycles(self, work: Callable[[], None]) -> None:
+        def exchange() -> bool:
+            work()
+            return False  # the applied index stays, so the replica continues as it is
+
+        await self._runner.replace_state(exchange)
+
+    def _names(self, *prefixes: str) -> set[str]:
+        return {name for name in RealFiles().list_names(self._folder) if name.startswith(prefixes)}
+
+    def _read_mark(self) -> int:
+        try:
+            return int(self._files.read(self._folder / MARK_NAME))
+        except (FileNotFoundError, ValueError):
+            return 0
+
+
+def _finish_install(folder: Path, journal: Journal) -> None:
+    finish_install(folder, journal)

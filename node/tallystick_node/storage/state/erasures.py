@@ -1,0 +1,129 @@
+"""Queries for erasures in SQLite.
+
+The number of erasures is in a row of `keys` with the log number 0, as the position of the access document is. The
+header of the file (`application_id`) has the number after which the file was last rewritten: copies of its pages,
+which have its free pages too, keep that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from tallystick_node.core import limits
+from tallystick_node.core.erasures import EraseAgent
+from tallystick_node.core.payload_types import PayloadRecord
+from tallystick_node.core.types import LogRecord
+from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
+from tallystick_node.storage.pages import AFTER_ANY_NAME
+from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
+from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.rows.payloads import PAYLOAD_SELECT, payload_of
+
+_ROW: Final = (0, "erasures")
+
+_IS_OWN: Final = "(agent = ?2 OR (agent >= ?3 AND agent < ?4))"
+_OWN: Final = f"namespace = ?1 AND {_IS_OWN}"
+_LOGS: Final = f"SELECT number FROM logs WHERE {_OWN}"  # noqa: S608
+_DELETED: Final = "SELECT time_unix_ms FROM deletions CROSS JOIN events USING (position) WHERE"
+_RELEASED: Final = "refs = 0 AND namespace = ?1 AND touched_unix_ms > created_unix_ms"
+_REMOVALS: Final = (
+    f"{_DELETED} {_OWN} UNION SELECT time_unix_ms FROM retention_events AS r"  # noqa: S608
+    f" CROSS JOIN events USING (position) WHERE r.log IN ({_LOGS})"
+)
+"""The times at which references were removed. Finding deletions takes a scan of their table."""
+
+
+class SqlErasureTables:
+    """SQLite implementation of `tallystick_node.core.erasures.ErasureTables`.
+
+    Attributes:
+        rewritten: the number of erasures that the file had when it was last rewritten.
+    """
+
+    def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
+        self._sql = sql
+        self._flush = flush
+        self.count = 0
+        self.rewritten = 0
+
+    def reset(self) -> None:
+        """Load the numbers from the database."""
+        self.count = stored_count(self._sql)
+        self.rewritten = int(self._sql.rows("PRAGMA application_id")[0][0])
+
+    def add(self) -> None:
+        row = (*_ROW, MAX_INTEGER, b"", 0, self.count + 1)  # this number keeps it from being removed with old receipts
+        self._sql.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, key_sum(*row)))
+        self.count += 1
+
+    def logs(self, command: EraseAgent) -> Sequence[LogRecord]:
+        rows = self._sql.rows(f"{LOG_SELECT} WHERE {_OWN}", self._names(command))
+        return [log_of(self._sql, row).record for row in rows]
+
+    def newest_deletion_unix_ms(self, command: EraseAgent) -> int | None:
+        row = self._sql.row(f"{_DELETED} {_OWN} ORDER BY time_unix_ms DESC LIMIT 1", self._names(command))
+        return None if row is None else int(row[0])
+
+    def deletion_times(self, namespace: str, since_unix_ms: int) -> Collection[int]:
+        self._flush()
+        return {
+            row[0]
+            for row in self._sql.rows(f"{_DELETED} namespace = ? AND time_unix_ms > ?", (namespace, since_unix_ms))
+        }
+
+    def payloads(self, command: EraseAgent) -> Sequence[PayloadRecord]:
+        names = self._names(command)
+        referred = f"position IN (SELECT payload FROM payload_refs WHERE log IN ({_LOGS}))"  # noqa: S608
+        released = f"{_RELEASED} AND touched_unix_ms IN ({_REMOVALS})"
+        return [
+            payload_of(self._sql, row)
+            for which in (referred, released)
+            for row in self._sql.rows(f"{PAYLOAD_SELECT} WHERE {which} ORDER BY position", names)
+        ]
+
+    def team_checkpoints(self, command: EraseAgent, *, is_alone: bool) -> Sequence[str]:
+        rows = self._sql.rows(
+            f"SELECT name FROM team_checkpoints AS t WHERE position IN (SELECT position FROM cut_points WHERE {_OWN})"  # noqa: S608
+            f" AND ?5 <> EXISTS (SELECT 1 FROM cut_points AS c WHERE c.position = t.position AND NOT {_IS_OWN})"
+            " ORDER BY position",
+            (*self._names(command), int(is_alone)),
+        )
+        return [row[0] for row in rows]
+
+    def hash_deletion_keys(self, command: EraseAgent) -> None:
+        rows = self._sql.rows(
+            f"SELECT * FROM deletions WHERE {_OWN} AND length(key) <= {limits.KEY_BYTES}",  # noqa: S608
+            self._names(command),
+        )
+        for *columns, stored in rows:
+            check_sum(self._sql.path, f"the deletion at position {columns[0]}", stored, *columns)
+            columns[4] = hashed_key(columns[4])
+            self._sql.execute(
+                "UPDATE deletions SET key = ?, sum = ? WHERE position = ?", (columns[4], row_sum(*columns), columns[0])
+            )
+
+    def unreferenced_payloads(self, namespace: str) -> int:
+        """Count the payloads of a namespace that nothing refers to."""
+        return int(self._sql.rows("SELECT count(*) FROM payloads WHERE refs = 0 AND namespace = ?", (namespace,))[0][0])
+
+    def _names(self, command: EraseAgent) -> tuple[Value, ...]:
+        """Write buffered rows, and return the values for `_OWN`."""
+        self._flush()
+        return (command.target.namespace, command.target.agent, command.questions, command.questions + AFTER_ANY_NAME)
+
+
+def hashed_key(key: str) -> str:
+    """Return the form of a deletion's idempotency key after an erasure. It is longer than a client's key can be."""
+    return f"erased:{hashlib.sha256(key.encode()).hexdigest()}"
+
+
+def stored_count(sql: SqliteConnection) -> int:
+    """Return the number of erasures. Raises DatabaseDamagedError if its row is damaged."""
+    row = sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", _ROW)
+    if row is None:
+        return 0
+    *columns, stored = row
+    check_sum(sql.path, "the number of erasures", stored, *columns)
+    return int(columns[-1])
