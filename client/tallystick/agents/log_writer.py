@@ -32,7 +32,7 @@ from tallystick.steps.requests import StepRequests
 from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed, StepPolicy, run_step
 from tallystick.steps.steps import Steps
 from tallystick.steps.turn import OnOpen, Turn
-from tallystick.v1 import branch_pb2, lease_pb2, retention_pb2, state_pb2
+from tallystick.v1 import branch_pb2, erasure_pb2, lease_pb2, retention_pb2, state_pb2
 
 WriteT = TypeVar(
     "WriteT",
@@ -41,6 +41,7 @@ WriteT = TypeVar(
     state_pb2.DeleteAgentRequest,
     branch_pb2.DeleteBranchRequest,
     retention_pb2.DeleteCheckpointsRequest,
+    erasure_pb2.EraseAgentRequest,
 )
 
 

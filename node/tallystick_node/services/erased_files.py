@@ -139,7 +139,7 @@ class ErasedFiles:
         try:
             await asyncio.to_thread(database.rewrite, path)
             with contextlib.closing(Database.open(path, checked_bytes=0)) as copy:
-                while (is_behind := self._catch_up(copy, APPLY_BATCH_ENTRIES)) or database.is_exporting:
+                while (is_behind := self._catch_up(copy, APPLY_BATCH_ENTRIES)) or database.is_exporting:  # noqa: ASYNC110
                     await asyncio.sleep(0 if is_behind else _POLL_S)  # the replacement would stop a backup's copy
                 await asyncio.to_thread(copy.checkpoint)
                 await self._install(copy)

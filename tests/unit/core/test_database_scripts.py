@@ -3,7 +3,8 @@
 Commands, which pass through their encoding: `append AGENT [COUNT]`; `checkpoint AGENT NAME`; `pin AGENT NAME`;
 `fork AGENT BRANCH`; `lease AGENT`; `archive NAME` sets the policy; `delete AGENT|AGENT?|PREFIX*|+AGENT ...`, where `?`
 allows a missing agent and `+` appends; `uncheckpoint AGENT NAME ...`; `compact AGENT SEQ [archive=NAME]`;
-`copy AGENT NAME`; `access DOCUMENT EXPECTED`. Options: `key=K`, `seq=N`, `epoch=E`, `branch=B`, `missing=ok`, and
+`copy AGENT NAME`; `access DOCUMENT EXPECTED`; `erase AGENT`, whose questions are `q/AGENT/*`; `drop AGENT` deletes one
+agent. Options: `key=K`, `seq=N`, `epoch=E`, `branch=B`, `missing=ok`, and
 `rules=POSITION`, against which it was checked. `show AGENT` prints a log.
 """
 
@@ -22,10 +23,12 @@ from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.branches import Fork
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.copies import CopyAgent
+from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease
+from tallystick_node.core.logs import DeleteAgent
 from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.transactions import Part, Transact
-from tallystick_node.core.types import Operation, OperationKind, Refusal
+from tallystick_node.core.types import Idempotency, Operation, OperationKind, Refusal
 from tallystick_node.encoding import access
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.receipts import with_key
@@ -74,6 +77,7 @@ def run_line(database, verb, *all_words):
     result = getattr(outcome, "transaction", outcome)
     text = f"{', '.join(told) or 'no event'}; at {result.position}"
     text += f", deleted {outcome.deleted}" if hasattr(outcome, "deleted") else ""
+    text += f", erasure {outcome.number}" if hasattr(outcome, "number") else ""
     return text + (" (replayed)" if getattr(result, "replayed", False) else "")
 
 
@@ -81,7 +85,10 @@ def command_of(database, verb, words, options):
     (first, *rest), key, epoch = words, options.get("key", ""), int(options.get("epoch", "0"))
     of, seq = target(first, options.get("branch", "main")), int(options["seq"]) if "seq" in options else None
     log = {"agent": of.agent, "branch": of.branch, "key": key or None}
+    known = Idempotency(key, bytes(16)) if key else None
     makers = {
+        "erase": lambda: EraseAgent(START_MS, of, f"q/{first}/", known, epoch),
+        "drop": lambda: DeleteAgent(START_MS, of, known),
         "append": lambda: append(*[INCREMENT] * int(rest[0] if rest else 1), **log),
         "checkpoint": lambda: checkpoint(rest[0], **log),
         "pin": lambda: PinCheckpoint(START_MS, of, rest[0], is_pinned=True),
