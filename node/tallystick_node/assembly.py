@@ -389,12 +389,8 @@ class NodeParts:
         return AccessServicer(service, headers)
 
     def _erasure_service(self, headers: Headers) -> ErasureServicer:
-        service = ErasureService(
-            self._log, self.database.reads.erasures, self.time.unix_ms, lambda: self.replica.version
-        )
-        return ErasureServicer(
-            service, self.erased_files, self._config, self._host.files, lambda: self.replica.members, headers
-        )
+        service = ErasureService(self._log, self.database.reads.erasures, self.time.unix_ms, self.replica)
+        return ErasureServicer(service, self.erased_files, self._config, self._host.files, headers)
 
     def _backup_service(self) -> BackupServicer:
         database, documents = self.database, self._config.data_folder / DOCUMENTS_NAME / DOCUMENTS_FILE_NAME

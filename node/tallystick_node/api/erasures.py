@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from tallystick.v1 import erasure_pb2_grpc
 from tallystick.v1.erasure_pb2 import EraseAgentRequest, EraseAgentResponse, GetErasureRequest, GetErasureResponse
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.consensus.members import Members
 from tallystick_node.encoding.fields import check_target
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.erased_leftovers import find_leftovers
@@ -27,14 +24,12 @@ class ErasureServicer(erasure_pb2_grpc.ErasureServiceServicer):
         cleaning: ErasedFiles,
         config: NodeConfig,
         files: FileSystem,
-        members: Callable[[], Members],
         headers: Headers,
     ) -> None:
         self._service = service
         self._cleaning = cleaning
         self._config = config
         self._files = files
-        self._members = members
         self._headers = headers
 
     @calls.unary
@@ -51,7 +46,7 @@ class ErasureServicer(erasure_pb2_grpc.ErasureServiceServicer):
             revision=messages.revision(erased.result.position),
             number=erased.result.number,
             cluster_id=self._config.cluster_id,
-            members={member.node_id: member.client_endpoint for member in self._members().all},
+            members={member.node_id: member.client_endpoint for member in erased.members.all},
             team_checkpoints=erased.team_checkpoints,
             unreferenced_payloads=erased.unreferenced_payloads,
         )

@@ -1,6 +1,6 @@
 """Erase an agent: delete it with its questions, remove its payloads at once, and count the erasure.
 
-The count tells each node to remove what is left of deleted rows from its files (`services/erased_files.py`).
+The count makes each node remove what is left of deleted rows from its files (`services/erased_files.py`).
 
 - The agent's payloads get the time 0, so that any collection removes them. One that is stored again first stays.
 - A deleted agent has no references any more. Its payloads are those that lost their last one at the time of one of its
@@ -154,7 +154,7 @@ def _delete(tables: Tables, command: EraseAgent, key: Idempotency) -> list[Event
 
 
 class _Uploads:
-    """Tells whether another client may have stored the same content, and may be about to refer to it."""
+    """Decides whether another client may have stored the same content, and may be about to refer to it."""
 
     def __init__(self, tables: Tables, command: EraseAgent) -> None:
         written = [log.time_unix_ms for log in tables.erasures.logs(command)]

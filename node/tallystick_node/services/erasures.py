@@ -8,10 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from tallystick_node.access.owned_names import questions_prefix
+from tallystick_node.consensus.members import Members
+from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.core.erasures import EraseAgent, EraseResult
 from tallystick_node.core.types import Idempotency, Target
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.erasures import SqlErasureTables
 
@@ -24,27 +27,24 @@ _FINGERPRINT: Final = hashlib.sha256(b"erase").digest()[:16]
 
 @dataclass(frozen=True, slots=True)
 class Erased:
-    """The result of the command, and what the state still has that may be the agent's."""
+    """The result of the command, the members, and what the state still has that may be the agent's."""
 
     result: EraseResult
+    members: Members
     team_checkpoints: Sequence[str]
     unreferenced_payloads: int
 
 
 class ErasureService:
-    """Commits erasures.
-
-    Args:
-        version: returns the newest version that every member reads.
-    """
+    """Commits erasures."""
 
     def __init__(
-        self, log: ReplicatedLog, reads: SqlErasureTables, clock_ms: Callable[[], int], version: Callable[[], int]
+        self, log: ReplicatedLog, reads: SqlErasureTables, clock_ms: Callable[[], int], replica: Replica[Outcomes]
     ) -> None:
         self._log = log
         self._reads = reads
         self._clock_ms = clock_ms
-        self._version = version
+        self._replica = replica
 
     async def erase(self, target: Target, key: str, epoch: int, actor: str, timeout_s: float) -> Erased:
         """Commit one command of an erasure.
@@ -55,12 +55,13 @@ class ErasureService:
             Unavailable: `BEHIND`, a member has an older version; or as `ReplicatedLog.propose`.
         """
         command = EraseAgent(0, target, questions_prefix(target.agent), Idempotency(key, _FINGERPRINT), epoch, actor)
-        await self._log.wait_version(self._version, ERASE_VERSION, "erasing an agent", timeout_s)
+        await self._log.wait_version(lambda: self._replica.version, ERASE_VERSION, "erasing an agent", timeout_s)
         data = encode_command(replace(command, time_unix_ms=self._clock_ms()))
         result = await self._log.decide(data, timeout_s, EraseResult)
         return self._log.read_or_stop(
             lambda: Erased(
                 result,
+                self._replica.members,
                 self._reads.team_checkpoints(command, is_alone=False)[: limits.PAGE_ITEMS],
                 self._reads.unreferenced_payloads(target.namespace),
             )
