@@ -82,7 +82,7 @@ async def test_nothing_that_leaves_an_encrypted_node_is_plain(tmp_path, keys, s3
         await cli("verify", "export", *cold.rglob("*.gz"), "--payloads", cold)
         await cli("backup", tmp_path / "plain.tar", *at)
         assert files_with(before, tmp_path / "plain.tar") and files_with(before, cold)
-        assert "not encrypted" in (await cli("backup", out, "--require-encryption", "--timeout=1", *at, code=3)).output
+        assert "Name an" in (await cli("backup", out, "--require-encryption", "--timeout=1", *at, code=3)).output
         assert not (await cli("agent", "export", "planner", tmp_path / "before", *at)).stderr
 
         cluster.kill("a")

@@ -20,7 +20,7 @@ from tallystick import Revision
 from tallystick._backup import stream_backup
 from tallystick._private_files import open_private
 from tallystick._system import sync_file
-from tallystick.errors import NoLeader
+from tallystick.errors import NoLeader, Reason, Unavailable
 from tallystick_node.backups.file import BackupInfo, read_info, unpack
 from tallystick_node.backups.keys import source_keys
 from tallystick_node.backups.repository import BackupFolder, BackupName, BackupRepository
@@ -108,6 +108,10 @@ def backup(
                     repository.add(partial, name)
         except NoLeader as error:
             raise CliError(str(error), ExitCode.UNAVAILABLE, _WITHOUT_MAJORITY) from error
+        except Unavailable as error:
+            if not require_encryption or error.reason != Reason.BEHIND:
+                raise
+            raise CliError(str(error), ExitCode.UNAVAILABLE, "Name an encrypted node with --endpoints.") from error
         except StorageError as error:
             raise CliError(
                 str(error), storage_exit_code(error), "No backup was written. Retry with another node."

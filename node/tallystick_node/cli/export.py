@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallystick import Client
 from tallystick.errors import TallystickError
 from tallystick.history.export import export
 from tallystick.history.export_format import Sign
@@ -23,6 +22,7 @@ from tallystick_node.cli.printable import printable
 from tallystick_node.cli.whole_file import replacing
 
 if TYPE_CHECKING:
+    from tallystick import Client
     from tallystick_node.storage.encryption.encrypted_file import Encryptor
 
 _REPORT_EVERY_BYTES = 1024 * 1024
