@@ -84,6 +84,7 @@ MEANINGS: Final = {
     "tls_handshake_failed": "TLS handshakes with a client or a peer failed (`why`); `count` in a minute",
     "unknown_variables": "Environment variables that begin with `TALLYSTICK_` but are not settings; they are ignored",
     "update_set_aside": "An update crashed the document worker and is refused from now on; it is stored at `path`",
+    "waiting_for_key_service": "The service of the master key `key` does not answer (`why`); it is tried for 60 s",
     "waiting_to_join": "The node was started with `join`; add it with `tallystick member add`",
     "worker_died": "The document worker exited (`how`) and is restarted; `stderr_tail` is the end of its stderr",
     "worker_not_started": "The operating system refuses to start the document worker (`why`); retried",

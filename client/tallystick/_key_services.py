@@ -14,15 +14,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlsplit
 
-from tallystick._rpc.token import TokenLike, read_token
 from tallystick.errors import Invalid
+
+if TYPE_CHECKING:
+    from tallystick._rpc.token import TokenLike
 
 VAULT_PATH: Final = re.compile(r"(?!.*(?:^|/)\.\.?(?:/|$))[\w+=.@:-]+(?:/[\w+=.@:-]+)*", re.ASCII)
 """A path without empty parts, `.` and `..`."""
 
+_TOKEN_CHARS: Final = 16 * 1024
 _HEADER: Final = re.compile(r"[!-~]+")
 _VAULT_LATER: Final = frozenset({408, 412, 429, 472, 473, 474})
 """Besides 5xx: a replica is behind or on standby, or a quota is used up."""
@@ -147,7 +150,7 @@ class VaultService:
     def _read_token(self) -> str | ServiceError:
         source = self._token
         try:
-            text = source if isinstance(source, str) else read_token(source) if isinstance(source, Path) else source()
+            text = source if isinstance(source, str) else _file_token(source) if isinstance(source, Path) else source()
         except Exception as error:  # noqa: BLE001 - the text of a function's error may have a secret
             if not isinstance(source, Path):
                 return ServiceDownError(f"the function for Vault's token raised {type(error).__name__}")
@@ -156,6 +159,13 @@ class VaultService:
         if not isinstance(text, str) or not _HEADER.fullmatch(text.strip()):
             return ServiceRefusedError("Vault's token must be one word of ASCII characters")
         return text.strip()
+
+
+def _file_token(path: Path) -> str:
+    with path.open(encoding="utf-8-sig") as file:
+        if not (text := file.read(_TOKEN_CHARS).strip()):
+            raise EOFError
+    return text
 
 
 def _answer_of(response: Any) -> VaultAnswer | None:

@@ -35,6 +35,7 @@ _SECRET_VARIABLES: Final = frozenset(
     {"TALLYSTICK_STORE_KEY", "VAULT_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
 )
 """They lead to a master key. The worker parses what clients send, and needs none of them."""
+_SERVICE_PREFIXES: Final = ("AWS_", "VAULT_")
 
 
 class RealHost:
@@ -47,7 +48,8 @@ class RealHost:
     """
 
     def __init__(self, key_settings: Iterable[str | None] = ()) -> None:
-        self._hidden_variables = _SECRET_VARIABLES | set(key_variables(*key_settings))
+        of_services = (name for name in os.environ if name.startswith(_SERVICE_PREFIXES))
+        self._hidden_variables = _SECRET_VARIABLES.union(of_services, key_variables(*key_settings))
         self.files: FileSystem = RealFiles()
 
     def clock(self) -> float:

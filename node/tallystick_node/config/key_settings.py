@@ -6,10 +6,12 @@ import os
 import re
 from pathlib import Path
 from typing import Final
+from urllib.parse import unquote
 
 from tallystick_node.config.values import ConfigError, NodeConfig
 
 _KEY_TEXT: Final = re.compile(r"[A-Za-z0-9+/_-]{43}=?|[0-9a-fA-F]{64}")
+_VARIABLE: Final = re.compile(r"(?:^|[?&]pin-source=)env:([^&]+)", re.IGNORECASE)
 
 
 def read_key_location(raw: object) -> str:
@@ -31,8 +33,7 @@ def read_key_path(raw: object) -> Path:
 
 def key_variables(*locations: str | None) -> list[str]:
     """Return the environment variables that these settings name."""
-    parts = (location.partition(":") for location in locations if location)
-    return [name for scheme, _, name in parts if scheme.lower() == "env"]
+    return [name for location in locations if location for name in _VARIABLE.findall(unquote(location.strip()))]
 
 
 def check_encryption(config: NodeConfig) -> None:

@@ -13,6 +13,9 @@ DATA_KEYS: Final = 256
 KEY_SERVICE_S: Final = 60.0
 """Time for which a key service that doesn't answer is tried again."""
 
+KEY_REQUEST_S: Final = 10.0
+"""Time limit of one request to Vault or AWS KMS, for connecting and for the answer."""
+
 KEY_FILE_BYTES: Final = 64 * 1024
 """A file with a master key or a recovery key, and the header of an encrypted backup, archive or export."""
 

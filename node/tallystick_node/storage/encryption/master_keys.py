@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from tallystick._keys import Cipher, derive, parse_key
+from tallystick.errors import Invalid
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES
 
@@ -73,9 +74,30 @@ def _from_variable(location: str, environment: Mapping[str, str]) -> MasterKey:
     return _local_key(environment[location], "the environment variable that is named after `env:`")
 
 
+def _from_aws(location: str, _environment: Mapping[str, str]) -> MasterKey:
+    from tallystick_node.storage.encryption.key_services.aws_kms import AwsKmsKey
+
+    return AwsKmsKey(location)
+
+
+def _from_vault(location: str, environment: Mapping[str, str]) -> MasterKey:
+    from tallystick_node.storage.encryption.key_services.vault_transit import VaultTransitKey
+
+    return VaultTransitKey(location, environment)
+
+
+def _from_token(location: str, environment: Mapping[str, str]) -> MasterKey:
+    from tallystick_node.storage.encryption.key_services.pkcs11_token import Pkcs11Key
+
+    return Pkcs11Key(location, environment)
+
+
 _SCHEMES: Final[Mapping[str, Callable[[str, Mapping[str, str]], MasterKey]]] = {
     "file": _from_file,
     "env": _from_variable,
+    "aws-kms": _from_aws,
+    "vault": _from_vault,
+    "pkcs11": _from_token,
 }
 
 
@@ -100,4 +122,7 @@ def open_master_key(setting: str, environment: Mapping[str, str] = os.environ) -
         KeyUnavailableError: the key cannot be read.
     """
     scheme, location = split_setting(setting)
-    return _SCHEMES[scheme](location, environment)
+    try:
+        return _SCHEMES[scheme](location, environment)
+    except Invalid as error:  # a service's address, token or library is missing
+        raise ValueError(f"cannot be used: {error.message}") from None

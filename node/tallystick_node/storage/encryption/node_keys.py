@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tallystick_node.storage.encryption.conversion import has_copy_of_keyring, store_keyring
 from tallystick_node.storage.encryption.database_keys import check_sqlcipher
-from tallystick_node.storage.encryption.errors import NoKeyError
+from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.folder import check_files, check_unchanged, find_keyring
 from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
 from tallystick_node.storage.encryption.master_keys import MasterKey
@@ -87,7 +87,17 @@ class NodeKeys:
 def _renewed(stored: StoredKeyring, masters: MasterKeys, now: datetime) -> Keyring:
     keyring = stored.open(masters.opening)
     if not masters.would_drop_recovery(stored):
+        if masters.old is not None and not _opens(masters.master, stored):
+            keyring = keyring.rewrapped(masters.wrapping)  # it may have the former name: a moved alias, another server
         return keyring.renewed(masters.wrapping, now)
     if any(masters.master.name not in key.wrapped for key in stored.data_keys):
         raise NoKeyError(f"{stored.path} has a recovery key: give its public half too, to change the master key")
     return keyring
+
+
+def _opens(master: MasterKey, stored: StoredKeyring) -> bool:
+    try:
+        stored.open([master])
+    except WrongKeyError:
+        return False
+    return True
