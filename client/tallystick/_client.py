@@ -42,6 +42,7 @@ from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.secrets.client_secrets import Secrets
 from tallystick.secrets.sources import SecretSource
+from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import TeamTransaction
 from tallystick.v1 import branch_pb2
@@ -66,7 +67,7 @@ def connect(
     observe: bool | Literal["task"] = True,
     tracing: bool = False,
     store_key: str | bytes | None = None,
-    secrets: Iterable[SecretSource] = (),
+    secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
 ) -> Client:
     """Create a client of one namespace. It connects with its first call.
@@ -144,7 +145,7 @@ class Client(ContextMethods, EventMethods, QuestionMethods):
         tracing: bool = False,
         token: str | Path | Callable[[], str] | None = None,
         store_key: str | bytes | None = None,
-        secrets: Iterable[SecretSource] = (),
+        secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
     ) -> None:
         check_text(namespace=namespace, actor=actor)

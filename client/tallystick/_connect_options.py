@@ -16,6 +16,7 @@ from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.errors import Invalid
 from tallystick.secrets.guard import Guard
 from tallystick.secrets.sources import SecretSource
+from tallystick.secrets.subject_keys import SubjectKeys
 
 
 def traced_calls() -> type[Calls]:
@@ -57,11 +58,13 @@ def store_key_of(given: str | bytes | None) -> bytes | None:
         raise Invalid(f"store_key: {error}", metadata={"field": "store_key"}) from None
 
 
-def secret_entries(given: Iterable[SecretSource]) -> tuple[SecretSource, ...]:
+def secret_entries(given: Iterable[SecretSource | SubjectKeys]) -> tuple[SecretSource | SubjectKeys, ...]:
     """Return the entries of `secrets=`. Raises `Invalid` for anything else, without showing it."""
     entries = tuple(given) if isinstance(given, Iterable) else (None,)
-    if not all(isinstance(each, SecretSource) for each in entries):
+    if not all(isinstance(each, SecretSource | SubjectKeys) for each in entries):
         raise Invalid('secrets is a list of sources, such as [Env("CRM_*")]', metadata={"field": "secrets"})
+    if sum(isinstance(each, SubjectKeys) for each in entries) > 1:
+        raise Invalid("secrets may have only one store for the keys of subjects", metadata={"field": "secrets"})
     return entries
 
 

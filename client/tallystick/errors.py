@@ -110,6 +110,10 @@ class Reason(enum.StrEnum):
     SECRET_NOT_ALLOWED = "SECRET_NOT_ALLOWED"  # noqa: S105
     SECRET_NOT_FOUND = "SECRET_NOT_FOUND"  # noqa: S105
     SECRET_UNAVAILABLE = "SECRET_UNAVAILABLE"  # noqa: S105
+    SUBJECT_ERASED = "SUBJECT_ERASED"
+    SUBJECT_KEY_NOT_FOUND = "SUBJECT_KEY_NOT_FOUND"
+    SUBJECT_KEYS_REFUSED = "SUBJECT_KEYS_REFUSED"
+    SUBJECT_KEYS_UNAVAILABLE = "SUBJECT_KEYS_UNAVAILABLE"
     NO_LEADER = "NO_LEADER"
     BEHIND = "BEHIND"
     MEMBER_CHANGE_PENDING = "MEMBER_CHANGE_PENDING"
@@ -523,6 +527,18 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.SECRET_NOT_FOUND: ErrorRule(NotFound, StatusCode.NOT_FOUND, "Check the reference, or create the secret."),
     Reason.SECRET_UNAVAILABLE: ErrorRule(
         Unavailable, StatusCode.UNAVAILABLE, "Retry once the service that keeps the secret answers."
+    ),
+    Reason.SUBJECT_ERASED: ErrorRule(
+        NotFound, StatusCode.NOT_FOUND, "Do not retry: the key is destroyed. `mark_erased=True` reads the other values."
+    ),
+    Reason.SUBJECT_KEY_NOT_FOUND: ErrorRule(
+        NotFound, StatusCode.NOT_FOUND, "Check the name of the subject, and that this store has its key."
+    ),
+    Reason.SUBJECT_KEYS_REFUSED: ErrorRule(
+        Denied, StatusCode.PERMISSION_DENIED, "Check the token, its policy and the CA of the store for keys."
+    ),
+    Reason.SUBJECT_KEYS_UNAVAILABLE: ErrorRule(
+        Unavailable, StatusCode.UNAVAILABLE, "Retry once the store for keys works; the message names the problem."
     ),
     Reason.NODE_NOT_STARTED: ErrorRule(
         Unavailable, StatusCode.UNAVAILABLE, "Do as the message says; `node.log` in the folder has more."

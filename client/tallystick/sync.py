@@ -107,6 +107,7 @@ from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnaps
 from tallystick.schemas.registry import AnyCompatibility, AnySchema, Schemas
 from tallystick.secrets.client_secrets import Secrets
 from tallystick.secrets.sources import SecretSource
+from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.steps.change import StepOperations
 from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed
 from tallystick.steps.steps import BegunStep, Steps
@@ -132,7 +133,7 @@ def connect(
     observe: bool | Literal["task"] = True,
     tracing: bool = False,
     store_key: str | bytes | None = None,
-    secrets: Iterable[SecretSource] = (),
+    secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
 ) -> SyncClient:
     """Create a client of one namespace. It connects with its first call.
@@ -2516,6 +2517,61 @@ class SyncSecrets:
             report = client.payloads.put(client.secrets.redact(output))
         """
         return self._portal.run(self._inner.redact(value))
+
+    def seal(self, value: JSONLike, *, subject: str, timeout_s: float | None = None) -> dict[str, str]:
+        """Encrypt a value with the key of a subject, such as a customer. Return a JSON object to store in its place.
+
+        The key is created at its first use, in the `FolderKeys` or `VaultKeys` of `connect(secrets=...)`. The result
+        differs each time, and does not contain the subject's name.
+
+        Example:
+            agent.append(ops.set("/address", client.secrets.seal(address, subject="customer-812")))
+
+        Args:
+            value: any JSON value, which may hold bytes, but no reference to a payload.
+            subject: any text of up to 1,024 characters. Case and spaces matter.
+
+        Raises:
+            Invalid: the value is not JSON, or the client has no store for keys.
+            Unavailable, Denied: the store for keys failed or refused.
+        """
+        return self._portal.run(self._inner.seal(value, subject=subject, timeout_s=timeout_s))
+
+    def unseal(
+        self, value: JSONLike, *, subject: str | None = None, mark_erased: bool = False, timeout_s: float | None = None
+    ) -> Any:
+        """Decrypt a result of `seal`, or return a copy of a value, such as a state, with all of them decrypted.
+
+        Example:
+            state = client.secrets.unseal((agent.read()).state, mark_erased=True)
+
+        Args:
+            subject: refuse values of other subjects, which a model may have copied into the state.
+            mark_erased: return `{"$erased": True}` for each value of an erased subject, and raise no error.
+
+        Raises:
+            NotFound: `SUBJECT_ERASED`; or `SUBJECT_KEY_NOT_FOUND`, the store for keys is another one or an older copy.
+            Invalid: a value was changed, or belongs to another subject.
+            Unavailable, Denied: the store for keys failed or refused.
+        """
+        return self._portal.run(
+            self._inner.unseal(value, subject=subject, mark_erased=mark_erased, timeout_s=timeout_s)
+        )
+
+    def erase_subject(self, subject: str, *, timeout_s: float | None = None) -> None:
+        """Destroy the key of a subject, so that no copy of its values can be read, in backups neither.
+
+        Other programs can read them for up to their `cache_s`, by default 10 s. A later `seal` makes a new key, which
+        does not open the earlier values.
+
+        Example:
+            client.secrets.erase_subject("customer-812")
+
+        Raises:
+            NotFound: `SUBJECT_KEY_NOT_FOUND`: it was erased before, or the name or the store is another.
+            Unavailable, Denied: the store for keys failed or refused. The key may still exist: call it again.
+        """
+        self._portal.run(self._inner.erase_subject(subject, timeout_s=timeout_s))
 
 
 class SyncAppendStream:

@@ -24,3 +24,12 @@ FETCHES: Final = 8
 
 CACHE_S: Final = 60.0
 """How long a value from Vault or AWS is used before it is fetched again, unless `cache_s` says otherwise."""
+
+SUBJECT_CHARS: Final = 1024
+"""Maximum length of the name of a subject."""
+
+SUBJECT_KEYS: Final = 10_000
+"""Number of keys of subjects that are cached, and maximum number of subjects in one value."""
+
+SUBJECT_CACHE_S: Final = 10.0
+"""How long the key of a subject is used for reading before it is fetched again, unless `cache_s` says otherwise."""

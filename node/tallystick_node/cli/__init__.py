@@ -50,6 +50,7 @@ _COMMANDS: Final = {
     "restore": "Create the data folder of a node from a backup.",
     "compact-files": "Give the disk space of removed data back, one node at a time.",
     "keys": "Make keys for encryption at rest, and manage encrypted folders.",
+    "subject": "Erase values that are encrypted per person.",
     "certs": "Create a CA and certificates in FOLDER, for development.",
     "completion": "Print the completion script for SHELL.",
 }
