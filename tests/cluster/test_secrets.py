@@ -13,7 +13,7 @@ from pydantic import BaseModel
 import tallystick
 from tallystick import Conflict, Happened, Invalid, Mutation, ops
 from tallystick.integrations._values import pack, pack_all, unpack_all
-from tallystick.schemas import SupportedSchema
+from tallystick.schemas import SupportedSchema, upcaster
 from tallystick.secrets import Env
 from tests.cluster.harness import Cluster
 from tests.cluster.harness_planted import files_with, new_secret
@@ -244,3 +244,26 @@ async def test_a_model_can_be_read_back(client, secret):
     await agent.save(Login(key=secret))
     await agent.run(work)
     assert Login(**await agent.get_state()) == Login(key=MARK, other=MARK)
+
+
+async def test_a_migration_stores_none(client, connect, secret):
+    @upcaster("state of a", from_version=1)
+    def with_key(state):
+        return {**state, "key": secret}
+
+    for _ in range(2):
+        await client.schemas.register("state of a", {"type": "object", "title": new_secret()})
+    await client.agent("a").append(ops.set("/n", 1), schema_version=1)
+    async with connect(secrets=[Env("CRM_*")], schemas=[with_key]) as newer:
+        await newer.secrets.resolve(KEY)
+        await newer.agent("a").migrate()
+    assert await client.agent("a").get_state() == {"n": 1, "key": MARK}
+
+
+async def test_a_merging_save_redacts_the_values_of_others_too(client, connect):
+    agent = client.agent("a")
+    await agent.save({"n": 1})
+    async with connect() as plain:
+        await plain.agent("a").update({"id": AWS_ID})
+    await agent.save({"n": 2}, merge=True)
+    assert await agent.get_state() == {"n": 2, "id": {"$redacted": "aws-key-id"}}
