@@ -1,8 +1,9 @@
 """Encrypt values with the key of a subject, and decrypt those within a state.
 
-    {"$sealed": "1:<id of the key>:<Base64url of nonce, AES-256-GCM of the JSON text, and tag>"}
+    {"$sealed": "1:<id of the key>:<Base64 of nonce, AES-256-GCM of the JSON text, and tag>"}
 
-The ciphertext is bound to the id and to the hash of the subject's name.
+The ciphertext is bound to the id and to the hash of the subject's name. Its alphabet has no `_`, so that redaction
+never takes a part of it for a token.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from tallystick.secrets.subject_keys import KEY_ID, SubjectKey, SubjectKeys, has
 SEALED: Final = "$sealed"
 ERASED: Final = "$erased"
 
-_FORM: Final = re.compile(rf"1:({KEY_ID.pattern}):([A-Za-z0-9_-]+)")
+_FORM: Final = re.compile(rf"1:({KEY_ID.pattern}):([A-Za-z0-9+/]+)")
 _PAYLOAD_KEY: Final = re.compile(rb'[{,]"' + re.escape(PAYLOAD).encode() + rb'":')
 
 
@@ -37,7 +38,7 @@ async def seal(keys: SubjectKeys, value: JSONLike, subject: str, timeout_s: floa
         )
     async with _time_limit(keys, timeout_s):
         key = await asyncio.to_thread(keys.key_for_writing, subject_hash, timeout_s)
-    message = base64.urlsafe_b64encode(_cipher(key).encrypt(plain)).rstrip(b"=")
+    message = base64.b64encode(_cipher(key).encrypt(plain)).rstrip(b"=")
     return {SEALED: f"1:{key.key_id}:{message.decode()}"}
 
 
@@ -56,7 +57,7 @@ async def unseal(keys: SubjectKeys, value: Any, subject: str | None, timeout_s: 
             raise NotFound("the subject of a value was erased", reason=Reason.SUBJECT_ERASED)
         if subject_hash not in {None, key.subject_hash}:
             raise Invalid("a value belongs to another subject", metadata={"field": "subject"})
-        if (plain := _cipher(key).decrypt(base64.urlsafe_b64decode(message + "=="))) is None:
+        if (plain := _cipher(key).decrypt(base64.b64decode(message + "=="))) is None:
             raise _changed()
         return decode(plain)
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -133,6 +134,25 @@ async def test_a_store_that_fails_is_not_an_erasure(vault, secrets_with, tmp_pat
         secrets = secrets_with(keys)
         assert await reason_of(secrets.unseal(value, mark_erased=True)) == reason
         assert await reason_of(secrets.erase_subject(ANNA)) == reason
+
+
+async def test_a_store_that_hangs_ends_with_the_time_limit(secrets_with):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        secrets = secrets_with(VaultKeys(f"http://127.0.0.1:{silent.getsockname()[1]}", mount="kv", token="token"))
+        assert await reason_of(secrets.seal(1, subject=ANNA, timeout_s=0.1)) == Reason.SUBJECT_KEYS_UNAVAILABLE
+
+
+async def test_no_part_of_a_value_looks_like_a_token(secrets_with, tmp_path):
+    value = await secrets_with(FolderKeys(tmp_path)).seal(bytes(10_000), subject=ANNA)
+    assert not set(value["$sealed"]) & set("_-")
+
+
+def test_a_deletion_without_effect_is_not_an_erasure(tmp_path):
+    keys = FolderKeys(tmp_path)
+    keys.key_for_writing(hash_of(ANNA), 1)
+    keys._delete = lambda *_: None
+    with pytest.raises(tallystick.errors.Unavailable, match="still has the key"):
+        keys.erase(ANNA)
 
 
 async def test_engines_that_would_lose_or_keep_keys_are_refused(vault, secrets_with):
