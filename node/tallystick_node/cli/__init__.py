@@ -32,6 +32,7 @@ _COMMANDS: Final = {
     "serve": "Run one node until SIGTERM or Ctrl-C.",
     "dev": "Run a cluster on this machine until Ctrl-C.",
     "status": "Show the status of each node.",
+    "console": "Open a local web page with agents, questions, contexts and nodes.",
     "namespaces": "List the namespaces that have agents or contexts.",
     "agent": "Inspect and change agents: logs, states, branches.",
     "questions": "List the open questions of agents, oldest first.",

@@ -52,9 +52,9 @@ class Connection:
         """Return a copy with this knowledge of schemas, such as upcasters."""
         return replace(self, schemas=tuple(schemas))
 
-    def open(self, *, actor: str = ACTOR) -> tallystick.Client:
-        """Return a client, for `async with`. `actor` is the author of its writes."""
-        client = self._open(self.endpoints, self.consistency, actor=actor, pinned=False)
+    def open(self, *, actor: str = ACTOR, observe: bool = True) -> tallystick.Client:
+        """Return a client, for `async with`. `actor` and `observe` are those of `tallystick.connect`."""
+        client = self._open(self.endpoints, self.consistency, actor=actor, pinned=False, observe=observe)
         is_for_person = sys.stderr.isatty() or not self.endpoints_given
         if is_for_person and self.timeout_s > _COMPLETE_S and folder_from(self.endpoints) is None:
             asyncio.get_running_loop().call_later(_NOTICE_S, self._notice_if_waiting, client)
@@ -75,7 +75,7 @@ class Connection:
         return self._open(endpoint, tallystick.Consistency.SESSION, actor="", pinned=True)
 
     def _open(
-        self, endpoints: str, consistency: tallystick.Consistency, *, actor: str, pinned: bool
+        self, endpoints: str, consistency: tallystick.Consistency, *, actor: str, pinned: bool, observe: bool = True
     ) -> tallystick.Client:
         folder = folder_from(endpoints)
         if folder is not None and not is_store(folder):
@@ -96,6 +96,7 @@ class Connection:
             actor=actor,
             pinned=pinned,
             schemas=self.schemas,
+            observe=observe,
         )
 
 

@@ -1,0 +1,76 @@
+"""`tallystick console`: a local web page that shows agents, questions, contexts and nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import importlib.util
+import socket
+from dataclasses import replace
+from typing import Final
+
+import click
+
+import tallystick
+from tallystick_node.cli.connection import Connection, connection_options
+from tallystick_node.cli.errors import CliError, ExitCode
+
+_HOST: Final = "127.0.0.1"
+
+
+@click.command()
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=0, metavar="PORT", help="Port on 127.0.0.1.  [default: a free one]"
+)
+@click.option("--no-open", is_flag=True, help="Only print the link; open no browser.")
+@click.option("--actor", default="console", show_default=True, help="Author of writes.")
+@click.option("--read-only", is_flag=True, help="Offer no action that writes.")
+@connection_options
+def console(connection: Connection, port: int, actor: str, *, no_open: bool, read_only: bool) -> None:
+    """Open a local web page with agents, questions, contexts and nodes.
+
+    It runs until Ctrl-C, with the rights of these connection options. Anyone on this machine who has the printed link
+    can use it.
+    """
+    if importlib.util.find_spec("nicegui") is None:
+        raise CliError(
+            "`console` needs the extra [console]", ExitCode.REFUSED, "Run `pip install '.[console]'` in the clone."
+        )
+    with _listen(port) as listener:
+        asyncio.run(_serve(connection, listener, actor, open_browser=not no_open, read_only=read_only))
+
+
+for _option in console.params:
+    if isinstance(_option, click.Option) and _option.name == "as_json":
+        _option.hidden = True  # it prints only the link
+
+
+def _listen(port: int) -> socket.socket:
+    try:
+        return socket.create_server((_HOST, port))
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise CliError(
+            f"port {port} of {_HOST} is in use", ExitCode.UNAVAILABLE, "Leave out --port to get a free one."
+        ) from None
+
+
+async def _serve(
+    connection: Connection, listener: socket.socket, actor: str, *, open_browser: bool, read_only: bool
+) -> None:
+    from tallystick_node.console.clients import Clients
+
+    def connect(namespace: str) -> tallystick.Client:
+        # A person's edit does not depend on everything that any tab has shown.
+        return replace(connection, namespace=namespace).open(actor=actor, observe=False)
+
+    def announce(link: str) -> None:
+        click.echo(f"The console is at {link}\nKeep the link to yourself. Ctrl-C ends the console.")
+
+    async with Clients(connect, connection.namespace) as clients:  # refuses wrong options before the slow import
+        from tallystick_node.console.server import serve
+        from tallystick_node.console.view import Settings
+
+        settings = Settings(connection.endpoints, connection.namespace, actor, read_only)
+        await serve(listener, clients, settings, announce, open_browser=open_browser)

@@ -1,0 +1,110 @@
+"""Stored text, values, times and errors as text for people. All results have a bounded length."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from tallystick import JSON, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
+from tallystick_node.console import limits
+
+_SIZE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
+_AGE_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
+
+
+def visible(text: str, max_chars: int = limits.TEXT_CHARS) -> str:
+    """Return the start of a text, with control and bidi characters as escapes. Newlines stay."""
+    start = text[:max_chars]
+    if not start.isprintable():
+        start = "".join(c if c.isprintable() or c == "\n" else c.encode("unicode_escape").decode() for c in start)
+    return start if len(text) <= max_chars else f"{start}… ({len(text):,} characters)"
+
+
+def line(text: str, max_chars: int = limits.LINE_CHARS) -> str:
+    """Return the same as `visible`, in one line."""
+    return visible(text, max_chars).replace("\n", "\\n")
+
+
+def brief(value: JSON, max_chars: int = limits.LINE_CHARS) -> str:
+    """Return the start of a value in one line, like JSON. The rest of the value is not visited."""
+    text = ""
+    for piece in _pieces(value, max_chars):
+        text += piece
+        if len(text) > max_chars:
+            return f"{text[:max_chars]}…"
+    return text
+
+
+def payload_of(value: JSON) -> PayloadRef | None:
+    """Return the reference if the value is one and has no other member."""
+    if not (isinstance(value, dict) and len(value) == 2 and "$payload" in value):
+        return None
+    try:
+        return PayloadRef.of(value)
+    except Invalid:
+        return None
+
+
+def _pieces(value: JSON, max_chars: int) -> Iterator[str]:
+    if (payload := payload_of(value)) is not None:
+        yield f"payload {payload.id[:12]}, {size(payload.size_bytes)}"
+    elif isinstance(value, dict):
+        yield "{"
+        for index, (key, member) in enumerate(value.items()):
+            yield ", " if index else ""
+            yield from _pieces(key, max_chars)
+            yield ": "
+            yield from _pieces(member, max_chars)
+        yield "}"
+    elif isinstance(value, list):
+        yield "["
+        for index, item in enumerate(value):
+            yield ", " if index else ""
+            yield from _pieces(item, max_chars)
+        yield "]"
+    elif isinstance(value, bytes):
+        yield f"{count(len(value), 'byte')}: {value[:max_chars]!r}"
+    elif isinstance(value, str):
+        quoted = json.dumps(value[:max_chars], ensure_ascii=False)
+        yield line(quoted, len(quoted))
+    else:
+        yield json.dumps(value)
+
+
+def count(number: int, noun: str) -> str:
+    """Return for example "1 agent" or "1,200 agents"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def size(size_bytes: int) -> str:
+    """Return for example "12 B" or "1.5 MiB"."""
+    power = min(max(size_bytes.bit_length() - 1, 0) // 10, len(_SIZE_UNITS) - 1)
+    return f"{size_bytes / 1024**power:.{1 if power else 0}f} {_SIZE_UNITS[power]}"
+
+
+def ago(time: datetime, now: datetime | None = None) -> str:
+    """Return for example "just now" or "5 min ago"."""
+    seconds = ((now or datetime.now(UTC)) - time).total_seconds()
+    if abs(seconds) < 5:  # clocks of machines differ
+        return "just now"
+    amount = next(f"{int(abs(seconds) // length)} {unit}" for unit, length in _AGE_UNITS if abs(seconds) >= length)
+    return f"{amount} ago" if seconds > 0 else f"in {amount}"
+
+
+def clock(time: datetime) -> str:
+    """Return a time in the zone of this machine, such as "2026-01-31 12:00:05 CET"."""
+    return time.astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
+
+
+def explain(error: TallystickError) -> str:
+    """Return an error and the next step as sentences."""
+    if error.reason is Reason.UNREACHABLE and "tls" not in error.metadata:
+        return "No node answers. Check that the nodes run, and the --endpoints of the console."
+    if isinstance(error, NoLeader):
+        return "The cluster has no leader. Check that more than half of its nodes run."
+    message = line(error.message, limits.TEXT_CHARS).rstrip(".")
+    if isinstance(error, Denied):
+        return f"Not allowed: {message}. {error.advice}"
+    return f"{message[:1].upper()}{message[1:]}. {error.advice}"

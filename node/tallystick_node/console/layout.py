@@ -1,0 +1,48 @@
+"""The frame around all pages: the header, and the place where a page is drawn."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nicegui import Client, PageArguments, ui
+
+from tallystick_node.console import limits, paths, theme
+from tallystick_node.console.clients import Clients
+from tallystick_node.console.formats import line
+from tallystick_node.console.routes import PAGES
+from tallystick_node.console.view import Settings, View
+from tallystick_node.console.widgets.notice import Notice
+
+
+def draw_layout(clients: Clients, settings: Settings) -> None:
+    """Draw the content of a new tab."""
+    theme.apply()
+    if len(Client.instances) > limits.TABS:
+        Notice().show(f"This console serves {limits.TABS} tabs at once. Close one, wait a minute, and reload.")
+        return
+    with ui.element("header").classes("ts-header"):
+        trail = ui.element("nav").classes("ts-trail").props('aria-label="Location"')
+        if settings.read_only:
+            ui.label("Read-only").classes("ts-tag")
+        theme.switch_button()
+
+    def route(page: Callable[[View], None]) -> Callable[[PageArguments], None]:
+        def draw(arguments: PageArguments) -> None:
+            view = View(clients, settings, arguments)
+            _draw_trail(trail, view)
+            with view.root:
+                page(view)
+
+        return draw
+
+    ui.sub_pages({path: route(page) for path, page in PAGES.items()}).classes("ts-main")
+
+
+def _draw_trail(trail: ui.element, view: View) -> None:
+    name = view.query.get("name", "")
+    with trail.clear():
+        ui.link("Tallystick", paths.overview_path(view.namespace)).classes("ts-brand")
+        ui.link(line(view.namespace), paths.overview_path(view.namespace))
+        if name:
+            ui.label(line(name))
+    ui.page_title(" · ".join(line(part) for part in (name, view.namespace, "Tallystick") if part))

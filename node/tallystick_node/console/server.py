@@ -1,0 +1,79 @@
+"""The web server of the console: NiceGUI in Uvicorn, behind the guard."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import socket
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import uvicorn
+from fastapi import FastAPI
+from nicegui import ui
+
+from tallystick_node.console import theme
+from tallystick_node.console.browser import opened_in_browser
+from tallystick_node.console.clients import Clients
+from tallystick_node.console.guard import Guard
+from tallystick_node.console.layout import draw_layout
+from tallystick_node.console.view import Settings
+
+_RECONNECT_S: Final = 15.0
+"""A tab that is silent for longer loses its page, and loads it again."""
+
+_SHUTDOWN_S: Final = 2
+
+
+async def serve(
+    listener: socket.socket,
+    clients: Clients,
+    settings: Settings,
+    announce: Callable[[str], None],
+    *,
+    open_browser: bool,
+) -> None:
+    """Serve the console on a listening socket until SIGINT or SIGTERM. NiceGUI allows this once in a process.
+
+    Args:
+        announce: gets the link with the token.
+    """
+    app = FastAPI(openapi_url=None)
+    guard = Guard(app, *listener.getsockname())
+    ui.run_with(
+        app,
+        root=lambda: draw_layout(clients, settings),
+        mount_path=guard.prefix,
+        title="Tallystick",
+        favicon=theme.ICON,
+        dark=None,
+        language="en-US",
+        tailwind=False,
+        binding_refresh_interval=None,
+        reconnect_timeout=_RECONNECT_S,
+        gzip_middleware_factory=None,
+        show_welcome_message=False,
+    )
+    config = uvicorn.Config(
+        guard,
+        log_level="error",  # lower levels log addresses, which hold the token
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        timeout_graceful_shutdown=_SHUTDOWN_S,
+    )
+    server = uvicorn.Server(config)
+    with _stopped_by_signals(server), opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
+        announce(guard.link)  # connections wait in the socket's queue until the server has started
+        await server.serve([listener])
+
+
+@contextlib.contextmanager
+def _stopped_by_signals(server: uvicorn.Server) -> Iterator[None]:
+    """Let signals only stop the server. Uvicorn raises them again at its end, which would skip the clean-up."""
+    before = {number: signal.signal(number, server.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -1,0 +1,162 @@
+"""The surroundings of a page: the client of its namespace, its address, and tasks that end with it.
+
+Example:
+    def agent_page(view: View) -> None:
+        seq = ui.label()
+
+        async def read() -> None:
+            seq.text = str((await view.client.agent(view.query["name"]).read()).seq)
+
+        view.keep(read, every_s=1)  # errors appear here, and it tries again
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from nicegui import PageArguments, background_tasks, ui
+from starlette.datastructures import QueryParams
+
+from tallystick import Denied, TallystickError
+from tallystick_node.console import limits, paths
+from tallystick_node.console.clients import Clients
+from tallystick_node.console.widgets.notice import Notice
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The options of `tallystick console` that pages need. `namespace` is the one that is shown first."""
+
+    endpoints: str
+    namespace: str
+    actor: str
+    read_only: bool
+
+
+class View:
+    """One visit of a page in one tab.
+
+    Attributes:
+        client: the client of `namespace`. Other tabs share it: don't close it.
+        query: the parameters of the address, such as `name`. A person may have typed anything there.
+        read_only: whether the page must offer no write.
+        actor: the author of writes.
+        root: the element that holds the page.
+    """
+
+    def __init__(self, clients: Clients, settings: Settings, arguments: PageArguments) -> None:
+        self.settings = settings
+        self.read_only, self.actor = settings.read_only, settings.actor
+        self.query = dict(arguments.query_parameters)
+        self.namespace = self.query.get("namespace") or settings.namespace
+        self.client = clients.acquire(self.namespace)
+        self._arguments = arguments
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._on_close: list[Callable[[], object]] = [lambda: clients.release(self.namespace)]
+        self.root = _Root(self._close).classes("ts-page")
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the page was left, or its tab closed."""
+        return self.root.is_deleted
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[Any]:
+        """Run a coroutine until it ends or the page is left. It draws into the current container."""
+        task = background_tasks.create(work, name="console page", context=ui.context.slot)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        if self.is_closed:
+            task.cancel()
+        return task
+
+    def keep(
+        self, read: Callable[[], Awaitable[object]], *, every_s: float | None = None, notice: Notice | None = None
+    ) -> Job:
+        """Call `read` now, and again after each `TallystickError`, which is shown until a call returns.
+
+        Args:
+            read: reads and draws. One that never returns, such as a watch, calls `notice.clear()` once it works.
+            every_s: also call it this long after each return; longer if it is slow. None: only on `Job.again`.
+            notice: the place for errors; None: a new one in the current container.
+        """
+        return Job(self, read, every_s, notice or Notice())
+
+    def on_close(self, callback: Callable[[], object]) -> None:
+        """Call a function when the page is left, or its tab closed."""
+        self._on_close.append(callback)
+
+    def set_query(self, **values: str | int | None) -> None:
+        """Change parameters of the address, for a reload, without drawing the page again. None removes."""
+        merged = {**self.query, **values}
+        self.query = {name: str(value) for name, value in merged.items() if value not in (None, "")}
+        # The router compares a link with this query to decide whether the link leads to another page.
+        if (match := self._arguments.frame._match) is not None:  # noqa: SLF001
+            match.query_params = QueryParams(self.query)
+        path = json.dumps(paths.with_query(self._arguments.path, **self.query))
+        self.root.client.run_javascript(f"history.replaceState({{page: {path}}}, '', window.path_prefix + {path})")
+
+    def _close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        while self._on_close:
+            self._on_close.pop()()
+
+
+class Job:
+    """The repeated read of `View.keep`. `notice` shows its errors."""
+
+    def __init__(
+        self, view: View, read: Callable[[], Awaitable[object]], every_s: float | None, notice: Notice
+    ) -> None:
+        self.notice = notice
+        self._read, self._every_s = read, every_s
+        self._wanted = asyncio.Event()
+        self._task = view.spawn(self._repeat())
+
+    def again(self) -> None:
+        """Read again now, or after the read that is in progress. Several calls meanwhile count as one."""
+        self._wanted.set()
+
+    def cancel(self) -> None:
+        """End the job."""
+        self._task.cancel()
+
+    async def _repeat(self) -> None:
+        while not self.notice.is_deleted:
+            self._wanted.clear()
+            pause_s = await self._read_once()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._wanted.wait()
+
+    async def _read_once(self) -> float | None:
+        """Return the pause before the next read."""
+        started = time.monotonic()
+        try:
+            await self._read()
+        except TallystickError as error:
+            self.notice.show(error)
+            return limits.REFUSED_RETRY_S if isinstance(error, Denied) else limits.RETRY_S
+        except Exception:
+            self.notice.show("This part failed. The terminal of the console has the error. Reload to try again.")
+            raise
+        self.notice.clear()
+        return None if self._every_s is None else max(self._every_s, time.monotonic() - started)
+
+
+class _Root(ui.element):
+    """The container of a page, which reports its deletion."""
+
+    def __init__(self, on_delete: Callable[[], None]) -> None:
+        super().__init__()
+        self._on_delete = on_delete
+
+    def _handle_delete(self) -> None:
+        super()._handle_delete()
+        self._on_delete()
