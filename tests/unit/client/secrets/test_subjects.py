@@ -155,6 +155,15 @@ def test_a_deletion_without_effect_is_not_an_erasure(tmp_path):
         keys.erase(ANNA)
 
 
+def test_an_erasure_that_was_cut_short_holds_when_the_subject_gets_a_new_key(tmp_path):
+    keys = FolderKeys(tmp_path)
+    old, delete = keys.key_for_writing(hash_of(ANNA), 1), keys._delete
+    keys._delete = lambda name, limit_s: name.startswith("ids/") or delete(name, limit_s)
+    keys.erase(ANNA)
+    assert keys.key_for_writing(hash_of(ANNA), 1) != old
+    assert keys.key_for_reading(old.key_id, 1) is None
+
+
 async def test_engines_that_would_lose_or_keep_keys_are_refused(vault, secrets_with):
     expiring = vault.mount("kv-v2")
     vault.call("POST", f"{expiring}/config", {"delete_version_after": "24h"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import socket
 import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
@@ -163,6 +164,21 @@ def test_an_outage_is_tried_for_a_minute_and_is_no_wrong_key(aws, softhsm, pause
             key.unwrap(b"vault:v1:" + b"A" * 80)
         assert sum(pauses) == pytest.approx(limits.KEY_SERVICE_S) and len(pauses) < 20
     assert [getattr(record, "event", "") for record in caplog.records].count("waiting_for_key_service") == 3
+
+
+def test_the_namespace_is_sent_and_a_redirect_is_refused(pauses):
+    """Only the commercial Vault has namespaces, so a socket takes its place."""
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as thread:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        key = open_master_key(f"vault:transit/one?address={url}&namespace=team/a", {"VAULT_TOKEN": "token"})
+        result = thread.submit(key.unwrap, b"wrapped")
+        server.settimeout(60)
+        with server.accept()[0] as connection, connection.makefile("rb") as request:
+            headers = list(iter(request.readline, b"\r\n"))
+            connection.sendall(f"HTTP/1.1 307 \r\nLocation: {url}/other\r\nContent-Length: 0\r\n\r\n".encode())
+            with pytest.raises(KeyUnavailableError, match="HTTP 307"):
+                result.result()
+    assert b"X-Vault-Namespace: team/a\r\n" in headers and not pauses
 
 
 def test_a_token_file_that_appears_late_is_used(vault, transit, tmp_path, pauses):
