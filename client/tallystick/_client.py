@@ -25,6 +25,7 @@ from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.tls import TLS
+from tallystick._store_keys import store_keys_of
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.parts import Parts
@@ -67,6 +68,7 @@ def connect(
     observe: bool | Literal["task"] = True,
     tracing: bool = False,
     store_key: str | bytes | None = None,
+    store_old_key: str | bytes | None = None,
     secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
 ) -> Client:
@@ -94,6 +96,8 @@ def connect(
             task has read, or the current thread with `tallystick.sync`, for requests that share a client.
         tracing: give calls within an OpenTelemetry span their own spans, which nodes continue. Needs the extra `otel`.
         store_key: encrypts outboxes, local copies of contexts and a store in a folder: 32 bytes, also in Base64 or hex.
+            Plain ones are converted when they are opened. None: that of `TALLYSTICK_STORE_KEY`, if set; "plain": none.
+        store_old_key: stores that have this key get `store_key` instead. None: that of `TALLYSTICK_STORE_OLD_KEY`.
         secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
         redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
 
@@ -119,6 +123,7 @@ def connect(
         folder=folder,
         tracing=tracing,
         store_key=store_key,
+        store_old_key=store_old_key,
         secrets=secrets,
         redact=redact,
     )
@@ -145,21 +150,22 @@ class Client(ContextMethods, EventMethods, QuestionMethods):
         tracing: bool = False,
         token: str | Path | Callable[[], str] | None = None,
         store_key: str | bytes | None = None,
+        store_old_key: str | bytes | None = None,
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
         bearer = options.token_of(token, tls, folder)
-        key, entries = options.store_key_of(store_key), options.secret_entries(secrets)
+        keys, entries = store_keys_of(store_key, store_old_key), options.secret_entries(secrets)
         machine = outside or SystemEnvironment()
-        pool = options.endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned)
+        pool = options.endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned, keys=keys)
         versions = SchemaVersionCache(KnownSchemas(schemas))
         calls = options.traced_calls() if tracing else Calls
         observing = options.trackers(observe)
         self._calls = calls(
             pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=observing, token=bearer
         )
-        self._calls.store_key, self._calls.guard = key, options.guard_of(entries, self._calls, redact=redact)
+        self._calls.store_keys, self._calls.guard = keys, options.guard_of(entries, self._calls, redact=redact)
         self._secrets = Secrets(self._calls, entries)
         self._calls.renewals = Renewals(self._calls)
         if folder is not None:

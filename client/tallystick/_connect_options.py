@@ -12,6 +12,7 @@ from tallystick._rpc.endpoints import Endpoints
 from tallystick._rpc.environment import Environment
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
+from tallystick._store_keys import StoreKeys
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.errors import Invalid
 from tallystick.secrets.guard import Guard
@@ -46,18 +47,6 @@ def token_of(source: TokenLike | None, tls: TLS | None, folder: Path | None) -> 
     return Token(source)
 
 
-def store_key_of(given: str | bytes | None) -> bytes | None:
-    """Return the key of the client's own files. Raises `Invalid` if it is not a key."""
-    if given is None:
-        return None
-    from tallystick._keys import parse_key
-
-    try:
-        return parse_key(given)
-    except ValueError as error:
-        raise Invalid(f"store_key: {error}", metadata={"field": "store_key"}) from None
-
-
 def secret_entries(given: Iterable[SecretSource | SubjectKeys]) -> tuple[SecretSource | SubjectKeys, ...]:
     """Return the entries of `secrets=`. Raises `Invalid` for anything else, without showing it."""
     entries = tuple(given) if isinstance(given, Iterable) else (None,)
@@ -84,6 +73,7 @@ def endpoints_of(
     machine: Environment,
     *,
     pinned: bool,
+    keys: StoreKeys,
 ) -> Endpoints:
     """Return a client's endpoints. With a token it stays on them, since nodes name their ports for certificates."""
     certificates = Certificates(tls) if tls is not None else None
@@ -92,7 +82,7 @@ def endpoints_of(
         if folder is not None and address == str(folder):
             from tallystick._folder.endpoint import FolderEndpoint
 
-            return FolderEndpoint(folder, machine)
+            return FolderEndpoint(folder, machine, keys)
         return Endpoint(address, certificates, machine, token)
 
     return Endpoints(addresses, make, machine.rng, pinned=pinned or folder is not None or token is not None)

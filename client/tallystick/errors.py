@@ -106,6 +106,7 @@ class Reason(enum.StrEnum):
     INVALID_MEMBERS = "INVALID_MEMBERS"
     FOLDER_REFUSED = "FOLDER_REFUSED"
     NODE_NOT_STARTED = "NODE_NOT_STARTED"
+    WRONG_KEY = "WRONG_KEY"
     FORKED = "FORKED"
     SECRET_NOT_ALLOWED = "SECRET_NOT_ALLOWED"  # noqa: S105
     SECRET_NOT_FOUND = "SECRET_NOT_FOUND"  # noqa: S105
@@ -513,6 +514,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     ),
     Reason.FOLDER_REFUSED: ErrorRule(
         Invalid, StatusCode.INVALID_ARGUMENT, "Do as the message says, or name another folder for the store."
+    ),
+    Reason.WRONG_KEY: ErrorRule(
+        Denied, StatusCode.PERMISSION_DENIED, "Give the store's key as `store_key` or `TALLYSTICK_STORE_KEY`."
     ),
     Reason.FORKED: ErrorRule(
         Refused,

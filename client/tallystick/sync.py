@@ -133,6 +133,7 @@ def connect(
     observe: bool | Literal["task"] = True,
     tracing: bool = False,
     store_key: str | bytes | None = None,
+    store_old_key: str | bytes | None = None,
     secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
 ) -> SyncClient:
@@ -160,6 +161,8 @@ def connect(
             task has read, or the current thread with `tallystick.sync`, for requests that share a client.
         tracing: give calls within an OpenTelemetry span their own spans, which nodes continue. Needs the extra `otel`.
         store_key: encrypts outboxes, local copies of contexts and a store in a folder: 32 bytes, also in Base64 or hex.
+            Plain ones are converted when they are opened. None: that of `TALLYSTICK_STORE_KEY`, if set; "plain": none.
+        store_old_key: stores that have this key get `store_key` instead. None: that of `TALLYSTICK_STORE_OLD_KEY`.
         secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
         redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
 
@@ -180,6 +183,7 @@ def connect(
         observe=observe,
         tracing=tracing,
         store_key=store_key,
+        store_old_key=store_old_key,
         secrets=secrets,
         redact=redact,
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import socket
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -12,10 +11,14 @@ from typing import Final
 from tallystick._folder.files import (
     CLIENTS_NAME,
     NODE_NAME,
+    SOCKET_NAME,
     START_NAME,
+    answers,
     grpc_address,
     prepare_folder,
     refused,
+    serving_socket,
+    socket_name,
     socket_path,
 )
 from tallystick._folder.limits import END_S, START_S
@@ -25,7 +28,8 @@ from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.environment import Environment
 from tallystick._rpc.retry import Failure
-from tallystick.errors import Reason, TallystickError, Unavailable
+from tallystick._store_keys import NO_KEYS, StoreKeys, wrong_key
+from tallystick.errors import Denied, Reason, TallystickError, Unavailable
 
 _POLL_S: Final = 0.005
 
@@ -33,16 +37,18 @@ _POLL_S: Final = 0.005
 class FolderEndpoint(Endpoint):
     """The node of a folder. While it is open, it holds the lock that keeps the node running."""
 
-    def __init__(self, folder: Path, outside: Environment) -> None:
+    def __init__(self, folder: Path, outside: Environment, keys: StoreKeys = NO_KEYS) -> None:
         super().__init__(str(folder), None, outside)
         self._folder = folder
+        self._keys = keys
+        self._socket = socket_name(keys.key)
         self._lock: LockFile | None = None
         self._starting: asyncio.Task[None] | None = None
 
     @property
     def target(self) -> str:
         """The address of the socket for gRPC."""
-        return grpc_address(socket_path(self._folder))
+        return grpc_address(socket_path(self._folder, self._socket))
 
     async def connect(self, timeout_s: float) -> bool:
         """Start the node if none runs, and wait until a call can be sent.
@@ -102,18 +108,51 @@ class FolderEndpoint(Endpoint):
     async def _start(self) -> None:
         """Return once a node answers."""
         try:
-            await self._hold_lock()
-            path = socket_path(self._folder)
-            while not _answers(path):
-                starter = LockFile(self._folder / START_NAME)
-                try:
-                    if starter.try_lock(fcntl.LOCK_EX) and not _answers(path):
-                        await self._start_node(path)
-                finally:
-                    starter.close()
+            while not await self._try_start():  # noqa: ASYNC110 - it waits for other processes
                 await asyncio.sleep(_POLL_S)
         except OSError as error:
             raise refused(self._folder, f"{self._folder} cannot be used: {error.strerror}") from error
+        except Denied:
+            self._release_lock()
+            raise
+
+    async def _try_start(self) -> bool:
+        """Start the node unless another program does, and return whether it answers."""
+        if self._lock is None:
+            prepare_folder(self._folder)
+        await self._check_key()
+        await self._hold_lock()
+        path = socket_path(self._folder, self._socket)
+        if answers(path):
+            return True
+        starter = LockFile(self._folder / START_NAME)
+        try:
+            if starter.try_lock(fcntl.LOCK_EX) and serving_socket(self._folder) is None:
+                await self._start_node(path)
+        finally:
+            starter.close()
+        return answers(path)
+
+    async def _check_key(self) -> None:
+        """Raise `Denied` if programs use a node with another key, or none. One without programs is about to end."""
+        if serving_socket(self._folder) in (None, self._socket):
+            return
+        self._release_lock()
+        await self._wait_ended()
+        serving = serving_socket(self._folder)
+        if serving in (None, self._socket):
+            return
+        if serving == SOCKET_NAME:
+            raise wrong_key(self._folder, "is plain, and programs use it without a key: end them to encrypt it")
+        if self._keys.old is not None and serving == socket_name(self._keys.old):
+            raise wrong_key(self._folder, "is in use with the old key: end those programs to change it")
+        raise self._keys.refusal(self._folder)
+
+    def _release_lock(self) -> None:
+        """Let a node end that this client cannot use."""
+        if self._lock is not None:
+            self._lock.close()
+            self._lock = None
 
     async def _hold_lock(self) -> None:
         """Take the shared lock of clients. A node that is ending has the exclusive one until its process is gone."""
@@ -121,7 +160,6 @@ class FolderEndpoint(Endpoint):
             if not self._lock.is_at_its_path:
                 raise refused(self._folder, f"{self._folder} was moved or deleted while this program used it")
             return
-        prepare_folder(self._folder)
         deadline_s = self._outside.clock() + START_S
         lock = LockFile(self._folder / CLIENTS_NAME)
         while not lock.try_lock(fcntl.LOCK_SH):
@@ -132,9 +170,9 @@ class FolderEndpoint(Endpoint):
 
     async def _start_node(self, path: str) -> None:
         deadline_s = self._outside.clock() + START_S
-        node = NodeStart(self._folder)
+        node = NodeStart(self._folder, self._keys)
         try:
-            while not _answers(path):
+            while not answers(path):
                 failure = node.failure()
                 if failure is not None:
                     raise failure
@@ -149,19 +187,6 @@ def _mark_retrieved(starting: asyncio.Task[None]) -> None:
     """Keep asyncio from logging the error of a start that no call waits for any more. The next call starts again."""
     if not starting.cancelled():
         starting.exception()
-
-
-def _answers(path: str) -> bool:
-    """Return whether a node accepts connections at this socket."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(0)
-        try:
-            probe.connect(path)
-        except BlockingIOError:  # other connections are waiting to be accepted
-            return True
-        except (FileNotFoundError, ConnectionRefusedError):
-            return False
-        return True
 
 
 def _not_started(folder: Path, problem: str) -> Unavailable:

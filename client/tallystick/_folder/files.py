@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import socket
 import stat
 import tempfile
 from collections.abc import Sequence
@@ -83,14 +84,49 @@ def refused(folder: Path, problem: str) -> Invalid:
     return Invalid(problem, reason=Reason.FOLDER_REFUSED, metadata={"folder": str(folder)})
 
 
-def socket_path(folder: Path) -> str:
+def socket_name(key: bytes | None) -> str:
+    """Return the name of the socket of a node with this store key.
+
+    gRPC reconnects by itself, so a check of the key when a client connects would miss a node that replaced another.
+    """
+    if key is None:
+        return SOCKET_NAME
+    from tallystick._keys import derive  # loads cryptography, which few programs need
+
+    return f"{SOCKET_NAME}-{derive(key, 'socket')[:6].hex()}"
+
+
+def socket_names(folder: Path) -> list[str]:
+    """Return the names of the sockets that nodes have made in a folder."""
+    return [path.name for path in folder.glob(f"{SOCKET_NAME}*") if path.is_socket()]
+
+
+def serving_socket(folder: Path) -> str | None:
+    """Return the name of the socket at which the node accepts connections; None if none does. Raises OSError."""
+    return next((name for name in socket_names(folder) if answers(socket_path(folder, name))), None)
+
+
+def answers(path: str) -> bool:
+    """Return whether a node accepts connections at this socket."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(0)
+        try:
+            probe.connect(path)
+        except BlockingIOError:  # other connections are waiting to be accepted
+            return True
+        except (FileNotFoundError, ConnectionRefusedError):
+            return False
+        return True
+
+
+def socket_path(folder: Path, name: str = SOCKET_NAME) -> str:
     """Return a path of the socket that is short enough for the system, through a symbolic link if necessary.
 
     Raises:
         OSError: the link cannot be created.
     """
-    path = str(folder / SOCKET_NAME)
-    return path if len(os.fsencode(path)) <= SOCKET_PATH_BYTES else str(_short_link(folder) / SOCKET_NAME)
+    path = str(folder / name)
+    return path if len(os.fsencode(path)) <= SOCKET_PATH_BYTES else str(_short_link(folder) / name)
 
 
 def grpc_address(path: str) -> str:

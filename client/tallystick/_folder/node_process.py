@@ -9,31 +9,34 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick.errors import Reason, TallystickError, Unavailable, error_for
 
 MODULE: Final = "tallystick_node.folder"
+KEYS_FLAG: Final = "--keys-on-stdin"
 _REPORT_BYTES: Final = 64 * 1024
 
 
 class NodeStart:
     """A node that is starting. Until it serves, it reports through a pipe why it cannot."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, keys: StoreKeys = NO_KEYS) -> None:
         python = _python()
         self._folder = folder
         self._text = b""
+        given = _pipe_with(keys.encode() if keys.opening else b"")
         self._reading, writing = os.pipe()
         try:
             os.set_blocking(self._reading, False)
             # Its first process ends as soon as the second runs, so that the node is no child of this program: programs
             # that wait for all of their children would otherwise never end.
             self._process = subprocess.Popen(  # noqa: S603 - this Python
-                [python, "-P", "-m", MODULE, str(folder)],
-                stdin=subprocess.DEVNULL,
+                [python, "-P", "-m", MODULE, str(folder), *([KEYS_FLAG] if keys.opening else [])],
+                stdin=given,
                 stdout=writing,
                 stderr=writing,
                 cwd="/",
-                env=_environment(),
+                env=_environment(keys),
                 start_new_session=True,
             )
         except OSError as error:
@@ -42,6 +45,7 @@ class NodeStart:
             raise Unavailable(message, reason=Reason.NODE_NOT_STARTED) from error
         finally:
             os.close(writing)
+            os.close(given)
 
     def failure(self) -> TallystickError | None:
         """Return why the node ended, or None while it is starting or serves."""
@@ -59,6 +63,14 @@ class NodeStart:
         self._process.wait()
 
 
+def _pipe_with(message: bytes) -> int:
+    """Return a pipe to read a short message from. Unlike flags and variables, it appears in no list of processes."""
+    reading, writing = os.pipe()
+    with os.fdopen(writing, "wb") as pipe:
+        pipe.write(message)
+    return reading
+
+
 def _python() -> str:
     """Return the path of Python, which programs may set as for `multiprocessing`.
 
@@ -74,9 +86,11 @@ def _python() -> str:
     raise Unavailable(problem, reason=Reason.NODE_NOT_STARTED)
 
 
-def _environment() -> dict[str, str]:
-    """Return the variables of this process without settings of nodes, and with absolute paths."""
+def _environment(keys: StoreKeys = NO_KEYS) -> dict[str, str]:
+    """Return the variables of this process without settings of nodes and keys, and with absolute paths."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("TALLYSTICK_")}
+    if keys.opening:
+        variables = {name: value for name, value in variables.items() if not keys.is_in(value)}
     if "PYTHONPATH" in variables:
         paths = variables["PYTHONPATH"].split(os.pathsep)
         variables["PYTHONPATH"] = os.pathsep.join(os.path.abspath(path) for path in paths)  # noqa: PTH100

@@ -27,6 +27,7 @@ from tallystick._rpc.keyed_locks import KeyedLocks
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
+from tallystick._store_keys import NO_KEYS
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Unavailable
 from tallystick.v1 import common_pb2
 
@@ -74,7 +75,7 @@ class Calls:
         running_steps: held while a step runs, so that a second call of it waits.
         holders: the locks of lease holders, for a store in a folder.
         guard: redacts secrets; None unless the program asked for that.
-        store_key: the key of the client's own files; None: they are plain.
+        store_keys: the keys of the client's own files.
         contexts_session: the newest known revisions at which contexts were created, deleted or changed in the log.
     """
 
@@ -102,7 +103,7 @@ class Calls:
         self.running_steps = KeyedLocks()
         self.holders: HolderLocks | None = None
         self.guard: Guard | None = None
-        self.store_key: bytes | None = None
+        self.store_keys = NO_KEYS
         self.closed = False
         self._loop = ClientLoop()
         self._timeout_s = _positive(timeout_s)

@@ -59,4 +59,4 @@ class ContextFactory:
             path = self.data_folder / "contexts" / quote(self.namespace, safe="") / f"{quote(name, safe='')}.db"
         if path is None:
             return MemoryStore()
-        return SqliteStore(Path(path), owner=f"{self.namespace}/{name}/{self.actor}")
+        return SqliteStore(Path(path), owner=f"{self.namespace}/{name}/{self.actor}", keys=self.calls.store_keys)

@@ -20,7 +20,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
 
-from tallystick._private_files import make_private, make_private_folder
+from tallystick._private_files import make_private_folder
+from tallystick._store_file import StoreFile
+from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick._system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
 from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
 from tallystick.contexts.limits import BACKLOG_BYTES, LOG_BYTES, LOG_UPDATES
@@ -55,12 +57,14 @@ class SqliteStore:
     Args:
         path: the file; its folder is created.
         owner: namespace, context and actor of the replica. A file of another owner is refused.
+        keys: encrypt the file.
     """
 
     is_durable = True
 
-    def __init__(self, path: Path, owner: str) -> None:
+    def __init__(self, path: Path, owner: str, keys: StoreKeys = NO_KEYS) -> None:
         self.path, self._owner = path, owner
+        self._file = StoreFile(path, keys, is_locked=True, on_copy=self._move_place)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="tallystick-store")
         self._lock_fd: int | None = None
         self._db: sqlite3.Connection | None = None
@@ -203,8 +207,7 @@ class SqliteStore:
         make_private_folder(self.path.parent)
         self._lock()
         try:
-            make_private(self.path)
-            self._db = db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
+            self._db = db = self._file.connect(isolation_level=None, check_same_thread=False)
             db.execute(SQLITE_FULL_SYNC)
             db.execute("PRAGMA journal_mode = WAL")
             db.execute("PRAGMA synchronous = FULL")
@@ -217,7 +220,7 @@ class SqliteStore:
             self._check_place(db)
             self._execute([(_FORGET_SENT, ())])
             return self._load()
-        except sqlite3.Error as error:
+        except self._file.library.Error as error:
             raise self._failure(error) from error
 
     def _check_place(self, db: sqlite3.Connection) -> None:
@@ -226,6 +229,12 @@ class SqliteStore:
         if found != (place,):
             forget = [("DELETE FROM spares", ()), ("DELETE FROM meta WHERE name = 'claims_holder'", ())]
             self._execute([*forget, ("INSERT OR REPLACE INTO meta VALUES ('place', ?)", (place,))])
+
+    def _move_place(self, copy: sqlite3.Connection, path: Path) -> None:
+        """Keep the spares and claims of a file that is converted, although its inode changes."""
+        if copy.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchall():
+            move = "UPDATE meta SET value = ? WHERE name = 'place' AND value = ?"
+            copy.execute(move, (_file_identity(path), _file_identity(self.path)))
 
     def _lock(self) -> None:
         descriptor = os.open(f"{self.path}.lock", OPEN_OR_CREATE, 0o600)
@@ -274,7 +283,7 @@ class SqliteStore:
                 if db.in_transaction:
                     db.execute("ROLLBACK")
                 raise
-        except sqlite3.Error as error:
+        except self._file.library.Error as error:
             raise self._failure(error) from error
 
     def _connection(self) -> sqlite3.Connection:
@@ -286,6 +295,7 @@ class SqliteStore:
         if self._db is not None:
             self._db.close()
             self._db = None
+        self._file.release()
         if self._lock_fd is not None:
             os.close(self._lock_fd)
             self._lock_fd = None

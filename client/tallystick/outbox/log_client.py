@@ -63,6 +63,7 @@ class LogClient:
     ) -> None:
         self.agent = agent
         self.outside = calls.outside
+        self.store_keys = calls.store_keys
         self._calls = calls
         self._ref = ref
         self._actor = actor

@@ -65,7 +65,7 @@ class Outbox:
         assume_new: bool = False,
     ) -> None:
         self._line = line
-        self._entries = StoredEntries(OutboxStorage(Path(path), line.owner))
+        self._entries = StoredEntries(OutboxStorage(Path(path), line.owner, line.store_keys))
         self._patience_s = patience_s
         self._auto_offline = auto_offline
         self._write_back = write_back

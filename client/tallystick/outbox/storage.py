@@ -25,7 +25,9 @@ from google.protobuf.message import DecodeError
 
 from tallystick._model import convert
 from tallystick._model.log import Mutation
-from tallystick._private_files import make_private, make_private_folder
+from tallystick._private_files import make_private_folder
+from tallystick._store_file import StoreFile
+from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick._system import SQLITE_FULL_SYNC
 from tallystick.errors import Conflict, Corrupt, Invalid, Overloaded, QuotaExceeded, Reason, Unavailable
 from tallystick.outbox.entries import Base, Entry, Fate
@@ -79,10 +81,12 @@ class OutboxStorage:
     Args:
         path: the file; its folder is created if missing.
         owner: the log that it belongs to: namespace, agent and branch. A file with another owner is refused.
+        keys: encrypt the file.
     """
 
-    def __init__(self, path: Path, owner: str) -> None:
+    def __init__(self, path: Path, owner: str, keys: StoreKeys = NO_KEYS) -> None:
         self._path, self._owner = path, owner
+        self._file = StoreFile(path, keys)
         self._db: sqlite3.Connection | None = None
         self._attempts: set[int] = set()  # entries with an attempt in the file
         self._sizes: dict[int, int] = {}  # of queued and refused entries
@@ -94,13 +98,13 @@ class OutboxStorage:
         Raises:
             Conflict: another process has it open.
             Invalid: it belongs to another agent, or has an unknown format.
+            Denied: it has another key.
             Corrupt: it is damaged.
             Overloaded: the disk is full.
         """
         make_private_folder(self._path.parent)
         with self._convert_errors():
-            make_private(self._path)
-            db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, timeout=0)
+            db = self._file.connect(isolation_level=None, check_same_thread=False, timeout=0)
             self._db = db
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
             db.execute(SQLITE_FULL_SYNC)
@@ -126,6 +130,7 @@ class OutboxStorage:
         if self._db is not None:
             self._db.close()
             self._db = None
+        self._file.release()
 
     def base(self) -> Base | None:
         """Return the state that the entries build on; None if there is none yet."""
@@ -333,7 +338,7 @@ class OutboxStorage:
         """Convert SQLite's exceptions to those of the client."""
         try:
             yield
-        except sqlite3.OperationalError as error:
+        except self._file.library.OperationalError as error:
             code: int = getattr(error, "sqlite_errorcode", 0) & 0xFF  # errors of invalid UTF-8 have no code
             if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 raise Conflict(
@@ -347,7 +352,7 @@ class OutboxStorage:
                 text = f"cannot use the outbox {self._path}: {error}. The file is unchanged; retry later"
                 raise Unavailable(text, metadata={"path": str(self._path)}) from error
             raise Corrupt(f"cannot use the outbox {self._path}: {error}") from error
-        except (sqlite3.DatabaseError, UnicodeDecodeError) as error:  # SQLite's messages can contain damaged names
+        except (self._file.library.DatabaseError, UnicodeDecodeError) as error:  # messages can contain damaged names
             raise Corrupt(f"the outbox {self._path} is damaged: {error}") from error
 
 

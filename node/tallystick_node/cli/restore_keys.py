@@ -5,18 +5,16 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
+from tallystick._store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
 from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError, restore_keys
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.keys.file_keys import STORE_KEY_VARIABLE, with_store_keys
+from tallystick_node.cli.keys.file_keys import store_key, with_store_keys
 from tallystick_node.cli.keys.options import master_key, recovery_key
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.encryption.recovery_key import read_public_half
-
-_STORE_RECOVERY_VARIABLE: Final = "TALLYSTICK_STORE_RECOVERY_KEY"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +41,10 @@ class KeyOptions:
 
     def for_store(self, source: Path) -> RestoreKeys:
         """Open the keys for the restore of a store in a folder."""
-        wrapping = with_store_keys([])[:1] if os.environ.get(STORE_KEY_VARIABLE) else []
-        if wrapping and (recovery := os.environ.get(_STORE_RECOVERY_VARIABLE)):
+        wrapping = store_key()
+        if wrapping and (recovery := os.environ.get(RECOVERY_VARIABLE)):
             wrapping.append(read_public_half(Path(recovery)))
-        return self._open(source, [], wrapping, STORE_KEY_VARIABLE)
+        return self._open(source, [], wrapping, KEY_VARIABLE)
 
     def _open(self, source: Path, own: list[MasterKey], wrapping: list[MasterKey], setting: str) -> RestoreKeys:
         if self.decrypt and wrapping:

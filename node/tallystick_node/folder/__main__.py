@@ -8,24 +8,26 @@ import fcntl
 import json
 import logging
 import os
-import socket
 import sys
 import time
 from pathlib import Path
 from typing import Final
 
-from tallystick._folder.files import NODE_NAME, socket_path
+from tallystick._folder.files import DATA_NAME, NODE_NAME, serving_socket
 from tallystick._folder.limits import START_S
 from tallystick._folder.lock_file import LockFile
+from tallystick._folder.node_process import KEYS_FLAG
+from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick.errors import Reason, TallystickError
 
 _POLL_S: Final = 0.01
+_KEYRING_NAME: Final = "keyring.json"  # its module is not imported before the claim of a plain store
 
 log = logging.getLogger(__name__)
 
 
 def main() -> None:
-    """Run the node of the folder that is the only argument. The client's process is not its parent."""
+    """Run the node of the folder that is the first argument. The client's process is not its parent."""
     if os.fork():
         os._exit(0)
     os.umask(0o077)
@@ -34,9 +36,10 @@ def main() -> None:
     folder, reports = Path(sys.argv[1]), os.dup(1)
     code = 0
     try:
+        keys = StoreKeys.decode(sys.stdin.buffer.read()) if KEYS_FLAG in sys.argv[2:] else NO_KEYS
         lock = _lock(folder)
         if lock is not None:
-            _run(folder)
+            _run(folder, keys)
     except Exception as error:  # the client raises it
         log.critical("the node cannot run", exc_info=error, extra={"event": "node_failed", "why": str(error)})
         with contextlib.suppress(OSError):  # the client is gone
@@ -49,18 +52,22 @@ def _lock(folder: Path) -> LockFile | None:
     """Return the lock that one node of this machine can have, or None if another node serves the folder already."""
     lock, end_s = LockFile(folder / NODE_NAME), time.monotonic() + START_S
     while not lock.try_lock(fcntl.LOCK_EX):
-        with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(OSError):
-            probe.connect(socket_path(folder))
-            return None
+        with contextlib.suppress(OSError):
+            if serving_socket(folder) is not None:
+                return None
         if time.monotonic() > end_s:
             raise TimeoutError(errno.ETIMEDOUT, f"the former node has not ended in {START_S:.0f} s")
         time.sleep(_POLL_S)
     return lock
 
 
-def _run(folder: Path) -> None:
+def _run(folder: Path, keys: StoreKeys) -> None:
     from tallystick_node.folder.sign_of_life import SignOfLife
 
+    if (folder / DATA_NAME / _KEYRING_NAME).exists():  # first, so that a wrong key changes no file
+        from tallystick_node.folder.keys import check_keys
+
+        check_keys(folder, keys)
     sign = SignOfLife(folder)
     sign.claim()
     # The import takes most of the time until the node serves. It comes after the claim, so that of two nodes that start
@@ -72,7 +79,7 @@ def _run(folder: Path) -> None:
     log_file = LogFile(folder)
     log_file.open()
     logs.set_up("info", "json")
-    run(folder, sign, log_file)
+    run(folder, sign, log_file, keys)
     sign.remove()
 
 

@@ -40,7 +40,7 @@ def test_of_two_machines_that_start_at_once_one_refuses_the_folder(tmp_path: Pat
 
 
 def test_a_disk_without_sockets_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick_node.folder.process.socket_path", lambda _: "/proc/socket")
+    monkeypatch.setattr("tallystick_node.folder.process.socket_path", lambda *_: "/proc/socket")
     with pytest.raises(Unavailable, match="no Unix socket can be created"):
         run(tmp_path, SignOfLife(tmp_path), LogFile(tmp_path))
 

@@ -10,8 +10,10 @@ from pathlib import Path
 
 import click
 
+from tallystick._store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.keys.options import data_folder, folder_argument, key_options
+from tallystick_node.cli.keys.file_keys import store_key
+from tallystick_node.cli.keys.options import data_folder, folder_argument, key_options, recovery_key
 from tallystick_node.storage.encryption.conversion import decrypt_folder, rotate_folder, store_keyring
 from tallystick_node.storage.encryption.errors import NoKeyError
 from tallystick_node.storage.encryption.folder import check_unchanged, find_keyring, open_keyring
@@ -21,7 +23,7 @@ from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.encryption.node_keys import MasterKeys
 from tallystick_node.storage.encryption.recovery_key import RecoveryKey
 from tallystick_node.storage.files import RealFiles
-from tallystick_node.storage.identity import IDENTITY_NAME, lock_folder
+from tallystick_node.storage.identity import FOLDER_NODE_ID, IDENTITY_NAME, lock_folder, read_identity
 
 
 @click.command()
@@ -36,9 +38,12 @@ def plain(folder: Path, masters: list[MasterKey]) -> None:
     if find_keyring(folder) is None:
         click.echo(f"{folder} is not encrypted.")
         return
-    with _changing(folder, masters) as keyring:
+    with _changing(folder, _with_store_key(folder, masters)) as keyring:
         decrypt_folder(folder, keyring)
-    click.echo(f"{folder} is plain. Start its node without encryption_key and recovery_key.")
+    if _is_store(folder):
+        click.echo(f"{folder} is plain. Start its programs without store_key and {KEY_VARIABLE}.")
+    else:
+        click.echo(f"{folder} is plain. Start its node without encryption_key and recovery_key.")
     _name_replaced(folder)
 
 
@@ -51,7 +56,7 @@ def rotate(folder: Path, masters: list[MasterKey]) -> None:
     Needs the master key and the public recovery key. After an interruption, run it again.
     """
     folder = data_folder(folder)
-    given, stored = _master_first(masters), find_keyring(folder)
+    given, stored = _master_first(_with_store_key(folder, masters)), find_keyring(folder)
     if stored is not None and given.would_drop_recovery(stored):
         raise NoKeyError("the new data key needs a recovery key too: give its public half with --recovery-key")
     with _changing(folder, given.opening) as keyring:
@@ -69,7 +74,7 @@ def recover(path: Path, masters: list[MasterKey]) -> None:
     PATH is a copy of a node's keyring.json, or the data folder of a stopped node. Give the private recovery key with
     --recovery-key, and the new master key with --encryption-key. Run it on a trusted machine.
     """
-    given = _master_first(masters)
+    given = _master_first(_with_store_key(data_folder(path), masters) if path.is_dir() else masters)
     if given.recovery is None:
         raise NoKeyError("give the private half of the recovery key with --recovery-key")
     if path.name == KEYRING_NAME and path.with_name(IDENTITY_NAME).exists():
@@ -86,6 +91,24 @@ def recover(path: Path, masters: list[MasterKey]) -> None:
         write_keyring(RealFiles(), path, stored.open([given.recovery]).rewrapped(given.wrapping), keep_old=False)
         step = f"Copy it over the node's {KEYRING_NAME}, and start the node"
     click.echo(f"{path} has the master key {given.master.name}. {step} with that key.")
+
+
+def _is_store(folder: Path) -> bool:
+    identity = read_identity(folder)
+    return identity is not None and identity.node_id == FOLDER_NODE_ID and identity.cluster_id.startswith("folder-")
+
+
+def _with_store_key(folder: Path, masters: Sequence[MasterKey]) -> Sequence[MasterKey]:
+    """Take the keys that no option names from the variables of programs, if this is the data folder of a store."""
+    if not _is_store(folder):
+        return masters
+    master = [key for key in masters if not isinstance(key, RecoveryKey)] or store_key()
+    recovery = [key for key in masters if isinstance(key, RecoveryKey)]
+    if not (master or recovery):
+        raise NoKeyError(f"{folder} belongs to a store: set {KEY_VARIABLE} to its key")
+    if not recovery and (file := os.environ.get(RECOVERY_VARIABLE)):
+        recovery = [recovery_key(file)]
+    return [*master, *recovery]
 
 
 def _master_first(masters: Sequence[MasterKey]) -> MasterKeys:

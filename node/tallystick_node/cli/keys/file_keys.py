@@ -6,19 +6,29 @@ import os
 from collections.abc import Sequence
 from io import BufferedReader
 from pathlib import Path
-from typing import Final
 
+from tallystick._keys import parse_key
+from tallystick._store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN
 from tallystick_node.storage.encryption.data_keys import DataKey, WrappedKey
 from tallystick_node.storage.encryption.encrypted_file import MAGIC, decrypt
-from tallystick_node.storage.encryption.master_keys import MasterKey, open_master_key
+from tallystick_node.storage.encryption.errors import KeyUnavailableError
+from tallystick_node.storage.encryption.master_keys import LocalKey, MasterKey
 
-STORE_KEY_VARIABLE: Final = "TALLYSTICK_STORE_KEY"
-_STORE_VARIABLES: Final = (STORE_KEY_VARIABLE, "TALLYSTICK_STORE_OLD_KEY")
+
+def store_key(variable: str = KEY_VARIABLE) -> list[MasterKey]:
+    """Return the key that a variable has for stores in folders, if any. Raises `KeyUnavailableError`."""
+    given = os.environ.get(variable)
+    if given is None or given == PLAIN or (not given and variable != KEY_VARIABLE):
+        return []
+    try:
+        return [LocalKey(parse_key(given))]
+    except ValueError as error:
+        raise KeyUnavailableError(f"{variable}: {error}") from None
 
 
 def with_store_keys(masters: Sequence[MasterKey]) -> list[MasterKey]:
     """Return these keys, and those that the environment has for stores in folders. Raises `KeyUnavailableError`."""
-    return [*masters, *(open_master_key(f"env:{name}") for name in _STORE_VARIABLES if os.environ.get(name))]
+    return [*masters, *store_key(), *store_key(OLD_KEY_VARIABLE)]
 
 
 def is_encrypted_file(path: Path) -> bool:

@@ -18,6 +18,7 @@ from tallystick._model.json import JSON
 from tallystick._model.listings import BranchInfo
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.environment import SystemEnvironment
+from tallystick._store_keys import NO_KEYS
 from tallystick.errors import Conflict, Reason, TallystickError
 from tallystick.outbox.apply_operations import apply
 from tallystick.outbox.entries import Fate
@@ -42,6 +43,8 @@ class Log(LogClient):
         gate: answers wait for it; what waits was decided.
         sizes: how many mutations each attempt had that was sent.
     """
+
+    store_keys = NO_KEYS
 
     def __init__(self) -> None:
         self.agent = cast("Agent", SimpleNamespace(namespace="demo", name="a", branch="main"))
