@@ -118,9 +118,7 @@ def export(connection: sqlite3.Connection, target: Path, key: bytes | None) -> N
         # The caller syncs the file, or removes it after an error, so SQLite needs no journal.
         connection.execute("PRAGMA target.journal_mode = OFF").close()
         connection.execute("PRAGMA target.synchronous = OFF").close()
-        connection.execute("BEGIN").close()  # all tables as of one moment, also while another connection writes
-        with connection:
-            connection.execute("SELECT sqlcipher_export('target')").fetchall()
+        connection.execute("SELECT sqlcipher_export('target')").fetchall()
         for name in ("user_version", "application_id"):
             connection.execute(f"PRAGMA target.{name} = {_number(connection, name)}").close()
     finally:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import aclosing
 
 import pytest
 
 from tallystick import Reason, RetentionPolicy, ops
+from tallystick._backup import stream_backup
 from tallystick.testing import SimCluster
+from tallystick.v1.payload_pb2 import PutChunksRequest
 from tallystick_node.config.values import ArchiveSetting
 from tallystick_node.core import limits
 from tallystick_node.services import erasures
@@ -18,6 +21,8 @@ from tallystick_node.storage.state.database import Database
 from tests.cluster.harness_erase import plant
 from tests.cluster.harness_planted import contains, files_with
 from tests.sim_cluster.removal_kit import database_path, events, kinds, refused, seqs, verify_all
+from tests.sim_cluster.test_backups import fill, saved
+from tests.simulation.restored_backups import restore_all
 
 SECRET = "planted-5be1c07a9d3f"
 
@@ -160,6 +165,57 @@ def test_payloads_of_others_stay(monkeypatch):
         assert (nodes_with(cluster), await client.payloads.get(longer)) == ([], start + b"other")
 
     play(scenario, nodes=1)
+
+
+def test_a_chunk_of_an_upload_stays_but_not_a_payload_of_a_deleted_copy():
+    async def scenario(cluster, client):
+        refs = [await client.payloads.put(content) for content in (SECRET.encode(), b"in an upload")]
+        await client.agent("a").append(ops.set("/files", refs))
+        await cluster.sleep(1)
+        await (await client.agent("a").copy_to("copy")).delete()
+        request = PutChunksRequest(namespace=client.namespace, chunks=[b"in an upload"])
+        await client._calls.write(lambda node: node.payloads.PutChunks, request, key="", timeout_s=None)
+        await cluster.sleep(1)
+        assert (await client.agent("a").erase()).is_complete
+        assert (await payload_ids(client), nodes_with(cluster)) == (set(), [])
+        assert nodes_with(cluster, "in an upload") == ["a"]
+
+    play(scenario, nodes=1)
+
+
+def test_a_node_has_not_finished_while_it_sends_an_older_backup():
+    async def scenario(cluster, client):
+        await fill(client)
+        await client.agent("a").record("note", SECRET)
+        async with aclosing(stream_backup(client._calls)) as parts:
+            await anext(parts)
+            done = await client.agent("a").erase(wait_s=10)
+            assert "backup" in done.unfinished["a"]
+            assert [part async for part in parts]
+        await cluster.sleep(1)
+        assert nodes_with(cluster) == []
+
+    play(scenario, nodes=1, contexts=True)
+
+
+def test_a_restored_cluster_erases_again():
+    async def take(cluster):
+        async with cluster.connect() as client:
+            for name in ("first", "second"):
+                await client.agent(name).record("note", f"{SECRET}:{name}")
+            await client.agent("first").erase()
+            return await saved(client)
+
+    async def erase_again(cluster):
+        async with cluster.connect(timeout_s=30.0) as client:
+            assert (nodes_with(cluster, f"{SECRET}:first"), nodes_with(cluster)) == ([], ["a", "b", "c"])
+            assert (await client.agent("second").erase()).is_complete and nodes_with(cluster) == []
+
+    with SimCluster(nodes=1, seed=1, contexts=True) as cluster:
+        backup = cluster.run(take)
+    with SimCluster(nodes=3, seed=2, contexts=True) as cluster:
+        restore_all(cluster, backup)
+        cluster.run(erase_again)
 
 
 def test_archives_of_the_agent_are_listed(tmp_path):
