@@ -12,6 +12,7 @@ from tallystick import Consistency, LeaseChange, LeaseEvent, RetentionPolicy, Ta
 from tallystick.history import beginning
 from tallystick.testing import SimCluster
 from tallystick.v1.context_pb2 import PresenceState
+from tallystick_node.sim.idle_renewals import is_cut_off
 from tests.sim_cluster.test_leases import freeze
 from tests.sim_cluster.test_payload_retention import is_there
 
@@ -245,3 +246,49 @@ def test_the_presence_of_a_client_whose_node_died_ends_at_the_same_time():
         return len(gone_s), gone_s
 
     assert compare(scenario, nodes=1, contexts=True)[0] == 1
+
+
+@pytest.mark.parametrize("heal_after_s", [None, 45])
+def test_a_holder_that_is_cut_off_loses_or_keeps_its_lease_as_without_skipping(heal_after_s):
+    async def scenario(cluster):
+        async with cluster.connect(name="holder") as holder, holder.agent("w").lease(ttl_s=60) as lease:
+            cluster.partition(["holder"])
+            asyncio.get_running_loop().call_later(heal_after_s or HOUR_S, cluster.heal)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(lease.wait_lost(), 62)
+            ended_s = cluster.now_s
+            cluster.heal()
+            return lease.is_lost, [ended_s]
+
+    assert compare(scenario, nodes=1, within_s=0.1)[0] == (heal_after_s is None)
+
+
+def test_the_lease_of_a_holder_that_is_cut_off_expires_with_little_simulated_time():
+    async def scenario(cluster):
+        async with cluster.connect(name="holder") as holder, cluster.connect() as other:
+            async with holder.agent("w").lease(ttl_s=HOUR_S) as lease:
+                cluster.partition(["holder"])
+                began_s = cluster.now_s
+                await expiry(other)
+                assert HOUR_S <= cluster.now_s - began_s < HOUR_S + 0.6
+                assert await lease.wait_lost()
+                cluster.heal()
+            assert cluster._limit.timer.when_s - cluster.now_s > HOUR_S - 60  # the default limit is not used up
+            return cluster.now_s - began_s
+
+    with SimCluster(seed=1) as cluster:
+        skipped_s, skip = [], cluster.loop.skip
+        cluster.loop.skip = lambda seconds, moved: (skipped_s.append(seconds), skip(seconds, moved))
+        assert cluster.run(scenario) - sum(skipped_s) < 60
+
+
+def test_a_holder_that_reaches_one_node_is_not_cut_off():
+    async def scenario(cluster):
+        async with cluster.connect(name="holder") as holder:
+            found = []
+            for node in cluster.node_ids:
+                found.append(is_cut_off(holder._calls, cluster.loop.on_idle._is_unreachable))
+                cluster.cut(node, "holder")
+            return [*found, is_cut_off(holder._calls, cluster.loop.on_idle._is_unreachable)]
+
+    assert run(scenario)[0] == [False, False, False, True]

@@ -2,7 +2,7 @@
 
 1. A stretch is idle when no node's log, role, links or documents and no fault have changed for `QUIET_S`.
 2. It ends at the next event: a timer of the scenario, of a client or of a call, the end of a lease, or a run of
-   retention that removes something.
+   retention that removes something. Attempts to renew a lease that reach no node are no events, but their end is.
 3. All clocks jump to `LEAD_IN_S` before that event, except those of heartbeats and elections, and the timers of regular
    checks move with them. The rest is simulated, so each check has seen the new time before the event.
 
@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tallystick_node.sim.idle_node import IdleNode, Periodic
+from tallystick_node.sim.idle_renewals import futile_renewals
 from tallystick_node.sim.idle_timers import SortedTimers, sort_timers, wakes_task
 from tallystick_node.sim.loop import Due
 from tallystick_node.sim.network import Network
@@ -84,9 +85,8 @@ class IdleSkipper:
         if len({node.machine.wall_offset_s for node in self._nodes.values()}) > 1:
             return False
         soon_s = self._loop.now_s + LONG_S
-        return not any(
-            timer.when_s < soon_s and timer.process is None and wakes_task(timer) for timer in self._loop.timers()
-        )
+        soon = {each for each in self._loop.timers() if each.when_s < soon_s and not each.process and wakes_task(each)}
+        return not soon or soon <= futile_renewals(self._loop, self._is_unreachable).keys()
 
     def _idle_nodes(self) -> dict[str, IdleNode] | None:
         found = {}
@@ -113,12 +113,13 @@ class IdleSkipper:
         woken_s = min((timer.when_s - now_s for timer in (*timers.waking, *timers.renewals)), default=math.inf)
         expiry_s = min((node.next_expiry_s() for node in running.values()), default=math.inf)
         others = [timer for timer in timers.others if timer is not limit]
-        event_s = min([woken_s, expiry_s, *(timer.when_s - now_s for timer in others)])
+        retried_s = [ends_s - timer.when_s for timer, ends_s in timers.futile.items()]  # no timer moves past its end
+        event_s = min([woken_s, expiry_s, *retried_s, *(timer.when_s - now_s for timer in others)])
         if woken_s < LONG_S or event_s < self._lead_in_s:
             return 0.0, False
         will_expire = expiry_s < min((timer.when_s - now_s for timer in timers.renewals), default=math.inf)
         has_long_timer = any(now_s + _AWAITED_S < timer.when_s < _NEVER_S for timer in (*timers.waking, *others))
-        is_awaited = self._limit.is_default and (will_expire or has_long_timer)
+        is_awaited = self._limit.is_default and (will_expire or has_long_timer or bool(timers.futile))
         if not is_awaited:
             event_s = min(event_s, limit.when_s - now_s)
         event_s = min(event_s, _NEVER_S - now_s)

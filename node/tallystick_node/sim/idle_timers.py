@@ -29,6 +29,7 @@ from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.sim.channel import SimChannel
 from tallystick_node.sim.idle_node import IdleNode, Periodic
+from tallystick_node.sim.idle_renewals import futile_renewals, is_cut_off
 from tallystick_node.sim.loop import Due, SimLoop, State
 from tallystick_node.sim.waiting import frames_of, is_in_simulation
 
@@ -73,7 +74,8 @@ class SortedTimers:
         repeating: have the same effect after the stretch as in it.
         periodic: must keep their rhythm, and must run when they have work.
         waking: wake a task, and must run on time.
-        renewals: the same for tasks that renew a lease, for which no scenario waits.
+        renewals: the same for tasks that will renew a lease, for which no scenario waits.
+        futile: those of `repeating` that retry a renewal, each with the time at which it gives up.
         others: must run on time too: messages, syncs, and checks for deadlines that may be obsolete.
     """
 
@@ -81,6 +83,7 @@ class SortedTimers:
     periodic: dict[Due, Periodic] = field(default_factory=dict)
     waking: list[Due] = field(default_factory=list)
     renewals: list[Due] = field(default_factory=list)
+    futile: dict[Due, float] = field(default_factory=dict)
     others: list[Due] = field(default_factory=list)
 
 
@@ -89,19 +92,22 @@ def sort_timers(
 ) -> SortedTimers:
     """Sort the loop's timers. `is_unreachable` tells whether connecting from one place to another must fail."""
     tasks = {getattr(task, "_fut_waiter", None): task for task in asyncio.all_tasks(loop)}
-    found = SortedTimers()
+    found = SortedTimers(futile=futile_renewals(loop, is_unreachable))
     for timer in loop.timers():
         process, owner = timer.process, getattr(timer.callback, "__self__", None)
         if process is not None and process.state is not State.RUNS:
             continue
-        if isinstance(owner, SimChannel) and is_unreachable(owner._place, owner._address.rpartition(":")[0]):
+        if timer in found.futile or (
+            isinstance(owner, SimChannel) and is_unreachable(owner._place, owner._address.rpartition(":")[0])
+        ):
             found.repeating.append(timer)
         elif (task := _task_woken_by(timer, tasks)) is None:
             found.others.append(timer)
         elif (frame := _frame_of(timer, task)) is None:
             found.waking.append(timer)
         elif process is None:
-            (found.renewals if frame.f_code is _RENEWS else found.waking).append(timer)
+            will_renew = frame.f_code is _RENEWS and not is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
+            (found.renewals if will_renew else found.waking).append(timer)
         elif frame.f_code in _PERIODIC:
             found.periodic[timer] = _PERIODIC[frame.f_code](nodes[process.name])
         elif frame.f_code in _CHECKS or (
