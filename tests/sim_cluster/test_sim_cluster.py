@@ -168,3 +168,15 @@ def test_seeds_keep_every_promise(nodes: int, seeds: range) -> None:
         outcome = run_seed(Plan(seed, nodes=nodes, seconds=12.0))
         assert isinstance(outcome, SeedPassed), outcome
         assert outcome.acknowledged > 10
+
+
+def test_a_node_whose_clock_is_before_1970_accepts_writes_and_raises_an_alarm():
+    async def scenario(cluster):
+        cluster.nodes["a"].machine.wall_offset_s = -cluster.now - 86_400  # `jump_clock` refuses this
+        await cluster.restart("a")
+        async with cluster.connect() as client:
+            assert (await client.agent("x").append(ops.set("/n", 1))).seq == 1
+        assert "CLOCK_SKEW" in (await cluster.status("a")).alarms
+
+    with SimCluster(nodes=1) as cluster:
+        cluster.run(scenario)

@@ -7,13 +7,10 @@ import math
 import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Final
 
 from tallystick.testing.local_processes import LocalProcesses
-from tallystick.testing.node_machine import NodeMachine
+from tallystick.testing.node_machine import NodeMachine, check_clock
 from tallystick.testing.timeline import Timeline
-
-_YEAR_9999_S: Final = 253_370_764_800
 
 
 class MachineFaults(LocalProcesses, abc.ABC):
@@ -33,8 +30,7 @@ class MachineFaults(LocalProcesses, abc.ABC):
             await cluster.jump_clock("a", 3600)  # a is an hour ahead, and raises the alarm CLOCK_SKEW
         """
         machine = self._machine(node_id)
-        if not 0 <= time.time() + offset_s < _YEAR_9999_S:
-            raise ValueError(f"the clock must be in the years 1970 to 9998, but offset_s is {offset_s}")
+        check_clock(time.time(), offset_s)
         machine.set_clock(offset_s)
         self.timeline.add_fault(f"jump_clock {node_id} {offset_s:+g} s")
 

@@ -26,6 +26,13 @@ _WAL_HEADER: Final = struct.Struct(">8xI4x8s8x")
 _WAL_INDEX: Final = struct.Struct("=32x8s56xI28xI")
 """Salts, `nBackfill` and `nBackfillAttempted`."""
 _FRAME_HEADER_BYTES: Final = 24
+_YEAR_9999_S: Final = 253_370_764_800
+
+
+def check_clock(now_s: float, offset_s: float) -> None:
+    """Raise `ValueError` if the offset moves a clock, in seconds since 1970, out of the years 1970 to 9998."""
+    if not -now_s <= offset_s < _YEAR_9999_S - now_s:
+        raise ValueError(f"the clock must be in the years 1970 to 9998, but offset_s is {offset_s}")
 
 
 class NodeMachine:

@@ -57,9 +57,12 @@ class ClusterClock:
     # For the node.
 
     def unix_ms(self) -> int:
-        """Return the time for timestamps: cluster time, or this node's wall clock until that is known."""
+        """Return the time for timestamps: cluster time, or this node's wall clock until that is known.
+
+        It is never before 1970, since timestamps are unsigned, and 0 stands for an unknown time.
+        """
         cluster_s = self._time.at(self._steady_s())
-        return self._wall_ms() if cluster_s is None else round(cluster_s * 1000)
+        return max(1, self._wall_ms() if cluster_s is None else round(cluster_s * 1000))
 
     def removal_unix_ms(self) -> int | None:
         """Return the time from which removal computes ages, or None while removal by age must wait."""

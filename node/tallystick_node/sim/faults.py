@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
+from tallystick.testing.node_machine import check_clock
 from tallystick_node.peers.identity import LogEnd
 from tallystick_node.sim import document_faults, lost_data
 from tallystick_node.sim.done import DONE, Done
-from tallystick_node.sim.host import QUICK_SYNC_S
+from tallystick_node.sim.host import QUICK_SYNC_S, UNIX_START_MS
 from tallystick_node.sim.link_faults import LinkFaults
 from tallystick_node.sim.node import SimNode
 
@@ -201,10 +201,9 @@ class Faults(LinkFaults):
     # Clocks.
 
     def jump_clock(self, node_id: str, offset_s: float) -> Done:
-        """Set the offset of the wall clock, positive or negative. Raises `ValueError` unless it is finite."""
+        """Set the offset of the wall clock. Raises `ValueError` if that leaves the years 1970 to 9998."""
         (node,) = self._known([node_id])
-        if not math.isfinite(offset_s):
-            raise ValueError(f"offset_s must be a finite number of seconds, not {offset_s}")
+        check_clock(UNIX_START_MS / 1000 + self.network.loop.now_s, offset_s)
         self._record(f"jump {node_id} {offset_s:g}", f"jump clock of {node_id} to {offset_s:+g} s")
         node.machine.wall_offset_s = offset_s
         return DONE
