@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import json
+import logging
 import pickle
 import warnings
 
@@ -11,6 +13,7 @@ from tallystick import Conflict, ops, step
 from tallystick.agents.agent import Agent
 from tallystick.testing import History, SimCluster, call_log
 from tallystick.testing.lasting_faults import LastingFaults
+from tallystick.testing.log_lines import report_lines
 from tallystick.testing.timeline import Timeline
 
 
@@ -209,3 +212,38 @@ def test_the_end_of_an_inner_partition_leaves_an_equal_outer_one():
     for at_s, text in enumerate(("partition a", "partition a", "end of partition a")):
         lasting.add(at_s, text)
     assert lasting.faults == [(0, "partition a")]
+
+
+def test_warnings_of_nodes_are_in_the_report_and_not_printed_by_a_program_without_handlers(monkeypatch, capsys):
+    async def scenario(cluster):
+        cluster.kill("a")
+        await cluster.sleep(2)
+
+    monkeypatch.setattr(logging.root, "handlers", [])
+    monkeypatch.setattr(logging.getLogger("tallystick_node"), "handlers", [])
+    with SimCluster(seed=1) as cluster:
+        cluster.run(scenario)
+    assert "cannot connect to a peer" in cluster.timeline.report()
+    assert capsys.readouterr().err == ""
+    assert not logging.getLogger("tallystick_node").handlers
+
+
+def test_a_name_is_free_in_the_next_test_unless_its_client_is_open_or_in_a_history():
+    async def scenario(cluster):
+        async with cluster.connect(name="open"):
+            async with cluster.connect(name="closed"), cluster.connect(name="recorded", history=History()):
+                pass
+            cluster.timeline.begin_test()
+            for name in ("closed", "open", "recorded"):
+                async with cluster.connect(name=name) as client:
+                    await client.agent("x").append(ops.set("/n", 1))
+
+    with SimCluster(nodes=1) as cluster:
+        cluster.run(scenario)
+    assert [line.split()[0] for line in calls_of(cluster.timeline.report())] == ["closed", "open(2)", "recorded(2)"]
+
+
+def test_the_log_of_a_real_node_has_the_times_of_the_report_and_keeps_other_text():
+    record = {"time": "1970-01-01T00:00:03.500Z", "level": "info", "logger": "x", "message": "began", "term": 2}
+    lines = report_lines("\n".join([json.dumps(record)] * 20 + ["Traceback", "7"]), zero_unix_s=1)
+    assert lines == ["    2.500 s  info    began term=2"] * 15 + ["Traceback", "7"]

@@ -38,6 +38,7 @@ from tallystick.testing.fail_next import FailNext
 from tallystick.testing.link_faults import LinkFaults
 from tallystick.testing.local_certificates import LocalCertificates, LocalKeys
 from tallystick.testing.local_processes import START_S, TIMEOUT_S
+from tallystick.testing.log_lines import report_lines
 from tallystick.testing.machine_faults import MachineFaults
 from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
@@ -99,7 +100,14 @@ class LocalCluster(MachineFaults, LinkFaults):
             token_ports=token_ports,
         )
         self._fail_next = FailNext()
-        self.timeline = Timeline(f"LocalCluster(nodes={count})", time.monotonic, self.log_tails)
+        self.timeline = Timeline(f"LocalCluster(nodes={count})", time.monotonic, self._logs_for_report)
+
+    def _logs_for_report(self) -> str:
+        zero_unix_s = time.time() - self.timeline.elapsed_s
+        return "\n".join(
+            "\n".join((f"--- log of node {node.node_id}", *report_lines(node.log_tail(), zero_unix_s)))
+            for node in self.nodes.values()
+        )
 
     async def __aenter__(self) -> Self:
         if self._was_entered:

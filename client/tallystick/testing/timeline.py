@@ -100,9 +100,16 @@ class Timeline:
         """The faults that were in effect when this test began; None if the cluster was opened during it."""
         self._calls = CallLog(clock)
         self._names: Counter[str] = Counter()
+        self._clients: weakref.WeakKeyDictionary[Client, str] = weakref.WeakKeyDictionary()
+        self._names_in_histories: set[str] = set()
         self._loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
         self._final: str | None = None
         self.is_in_use = True
+
+    @property
+    def elapsed_s(self) -> float:
+        """Time since the cluster or this test began."""
+        return self._clock() - self._start_s
 
     def open(self) -> None:
         """Mark the start of the cluster, from which times count."""
@@ -135,6 +142,8 @@ class Timeline:
             self._faults.clear()
             self._methods.clear()
             self._fault_count = 0
+            in_use = {name for client, name in self._clients.items() if not client._calls.closed}  # noqa: SLF001
+            self._names = Counter({name: self._names[name] for name in in_use | self._names_in_histories})
         self._calls.forget_ended()
 
     def add_fault(self, text: str) -> None:
@@ -164,6 +173,9 @@ class Timeline:
         name = printable(name) or "client"
         with self._lock:
             self._names[name] += 1
+            self._clients[client] = name
+            if history is not None:  # it may outlive the test, and must tell its clients apart
+                self._names_in_histories.add(name)
             label = name if self._names[name] == 1 else f"{name}({self._names[name]})"
         operations = None if history is None else HistoryRecorder(history, label, client.namespace, self._clock)
         Recorder(self._calls, label, operations).attach(client)

@@ -155,12 +155,12 @@ class SimCluster(Clients):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            self._logs.close()
             self.timeline.close(error)
             for node in self.nodes.values():
                 node.kill()
             self.loop.end()
         finally:
+            self._logs.close()
             if self._collected_garbage:
                 gc.enable()
             if self.folder is not None:

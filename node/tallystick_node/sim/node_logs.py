@@ -1,7 +1,7 @@
 """Keeps the last log lines of each simulated node, with their virtual times, for the report of a failed test.
 
 All nodes share the loggers of this process. While a cluster is open these also emit INFO, such as elections; the
-program's own handlers still get only the levels that it has enabled.
+program's own handlers still get only the levels that it has enabled. If it has none, nothing is printed.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ class NodeLogs:
     def __init__(self, loop: SimLoop) -> None:
         self._loop = loop
         self._lines: dict[str, deque[str]] = {}
+        self._silencer = logging.NullHandler()  # without any handler, Python prints warnings to stderr
 
     def open(self) -> None:
         """Keep the lines of all modules that are imported by now; it may be called again."""
         _FILTER.add(self._loop, self)
+        logging.getLogger("tallystick_node").addHandler(self._silencer)
 
     def close(self) -> None:
         """Keep no further lines."""
         _FILTER.remove(self._loop)
+        logging.getLogger("tallystick_node").removeHandler(self._silencer)
 
     def add(self, node_id: str, record: logging.LogRecord) -> None:
         """Keep a record of a node."""
