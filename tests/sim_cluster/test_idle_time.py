@@ -282,6 +282,15 @@ def test_the_lease_of_a_holder_that_is_cut_off_expires_with_little_simulated_tim
         assert cluster.run(scenario) - sum(skipped_s) < 60
 
 
+def test_a_holder_learns_of_its_loss_on_time_while_no_node_counts_the_lease():
+    async def scenario(cluster):
+        async with cluster.connect() as holder, holder.agent("w").lease(ttl_s=60) as lease:
+            cluster.kill("a")
+            return await lease.wait_lost(), [cluster.now_s]
+
+    assert compare(scenario, nodes=1, within_s=0.1)[0]
+
+
 def test_a_holder_that_reaches_one_node_is_not_cut_off():
     async def scenario(cluster):
         async with cluster.connect(name="holder") as holder:
