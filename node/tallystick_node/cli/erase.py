@@ -35,7 +35,7 @@ NOT_REACHED: Final = (
 @YES
 @connection_options
 def erase(connection: Connection, name: str, wait_s: int, yes: bool) -> None:
-    """Delete an agent, and remove its data from the files of all nodes.
+    """Remove an agent from the files of all nodes.
 
     Also for an agent that was deleted before. Each node rewrites its database, and needs free space for a copy. Exits
     with 3 if a node has not finished, and with 1 if archives or other files are left for you to remove.
