@@ -22,6 +22,22 @@ from tests.cluster.harness_planted import contains, contents, files_with, new_se
 KEY, OTHER = new_key_text(), new_key_text()
 SECRET = new_secret()
 
+COUNT = """
+import sys, tallystick.sync
+with tallystick.sync.connect(sys.argv[1], timeout_s=60) as client:
+    client.agent("a").append(tallystick.ops.increment("/n"))
+"""
+NODE_ON_A_FULL_DISK = """
+import os, pathlib, shutil, sys, types
+from tallystick._store_keys import store_keys_of
+from tallystick_node.folder import process
+folder = pathlib.Path(sys.argv[1])
+shutil.disk_usage = lambda _: types.SimpleNamespace(free=0, total=2**40, used=2**40)
+sign = process.SignOfLife(folder)
+sign.claim()
+process.run(folder, sign, process.LogFile(folder), store_keys_of())
+"""
+
 
 @pytest.fixture
 def store(tmp_path):
@@ -91,6 +107,20 @@ def test_plain_stores_are_encrypted_get_another_key_and_become_plain(store, tmp_
     assert "another key" in refusal(store.folder, store_key=KEY)
     assert read(store.folder, store_key="plain", store_old_key=OTHER) == {"unsent": SECRET}
     assert json.loads(command("keys", "show", store.folder, "--json"))["state"] == "plain"
+
+
+def test_a_partly_encrypted_store_is_not_served_and_two_programs_finish_it(store):
+    with connect(store.folder) as client:
+        client.agent("a").append(ops.set("/text", SECRET))
+    variables = {"TALLYSTICK_STORE_KEY": KEY}
+    assert "no space to encrypt" in store.start(NODE_ON_A_FULL_DISK, environment=variables).communicate(timeout=60)[1]
+    assert files_with(SECRET, store.folder)
+    programs = [store.start(COUNT, environment=variables) for _ in range(2)]
+    with connect(store.folder, store_key=KEY) as client:
+        client.status()
+        assert [program.communicate(timeout=90)[1] for program in programs] == ["", ""]
+        assert client.agent("a").read().state == {"text": SECRET, "n": 2}
+    assert files_with(SECRET, store.folder) == []
 
 
 async def test_a_refused_program_keeps_its_entries_and_lets_the_node_end(store, tmp_path):

@@ -302,6 +302,9 @@ class SqliteStore:
 
     def _failure(self, error: sqlite3.Error) -> Corrupt | Overloaded | Unavailable:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        is_encrypted = self._file.library is not sqlite3
+        if code == sqlite3.SQLITE_READONLY and is_encrypted and os.access(self.path, os.W_OK):
+            return Corrupt(f"{self.path} is damaged: a page cannot be decrypted")  # then SQLCipher refuses writes
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             return Corrupt(f"{self.path} is damaged: {error}")
         if code == sqlite3.SQLITE_FULL:

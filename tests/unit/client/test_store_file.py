@@ -11,7 +11,7 @@ import sqlite3
 import subprocess
 import sys
 import traceback
-from contextlib import closing
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -189,6 +189,21 @@ async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_
         with pytest.raises(Denied):
             await SqliteStore(tmp_path / "plan", "owner", keys).open()
     assert contents(tmp_path) == before
+
+
+async def test_a_damaged_page_of_a_context_is_never_read_as_content(tmp_path):
+    path, base = tmp_path / "plan", b"x" * 20_000
+    store = SqliteStore(path, "owner", StoreKeys(A))
+    await store.open()
+    store.squash(base)
+    await store.close()
+    sound = path.read_bytes()
+    for at in range(200, len(sound), 4096):
+        path.write_bytes(sound[:at] + bytes([sound[at] ^ 1]) + sound[at + 1 :])
+        store = SqliteStore(path, "owner", StoreKeys(A))
+        with suppress(Corrupt):
+            assert (await store.open()).base == base
+            await store.close()
 
 
 def test_arguments_come_before_variables(monkeypatch):
