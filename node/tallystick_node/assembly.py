@@ -334,6 +334,7 @@ class NodeParts:
                 self.status.describe,
                 headers,
                 has_peers=self._config.peer_address is not None,
+                lacks_tls=self._data.data_keys is not None and self._config.tls is None,
                 recheck=self._log.recheck_newest,
             ),
             ContextServicer(

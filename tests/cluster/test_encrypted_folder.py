@@ -23,7 +23,7 @@ from tallystick_node.real_host import RealHost
 from tallystick_node.storage.encryption import conversion
 from tallystick_node.storage.encryption.errors import KeyringMissingError, NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.node_keys import NodeKeys
-from tallystick_node.storage.errors import DataFolderInUseError, WrongDataFolderError
+from tallystick_node.storage.errors import DatabaseDamagedError, DataFolderInUseError, WrongDataFolderError
 from tallystick_node.storage.replaced_folder import mark_replaced
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.meta import save_members
@@ -221,6 +221,19 @@ def test_files_keep_their_owner_when_root_runs_a_command(encrypted, keys):
     for operation in ("rotate", "plain"):
         convert(encrypted, keys, operation)
         assert {(path.stat().st_uid, path.stat().st_gid) for path in encrypted.rglob("*")} == {(4711, 4712)}
+
+
+def test_a_damaged_database_is_put_aside_and_encrypted_only_if_peers_have_the_data(plain, keys):
+    data_in(plain)  # moves the WAL into the file
+    with (plain / "contexts" / "contexts.db").open("r+b") as file:
+        file.seek(4096)
+        file.write(b"\xff" * 4096)
+    with pytest.raises(DatabaseDamagedError), started(plain, masters_of(keys)):
+        pass
+    with started(plain, masters_of(keys), node_ids="abc") as data:
+        assert data.encryption == "on"
+    assert (plain / "contexts" / "contexts.db.damaged").exists()
+    assert files_with(SECRET, plain) == []
 
 
 def set_members(folder, version):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-from tallystick import ops
+import pytest
+
+from tallystick import Invalid, ops
 from tests.cluster.harness import Cluster
 from tests.cluster.harness_docs import ENCRYPTION_PAGE, Reader, blocks
 from tests.cluster.harness_encryption import set_keys
@@ -27,6 +29,9 @@ async def test_a_reader_follows_the_page_and_loses_no_data(tmp_path):
         await cluster.start("a")
         async with cluster.connect() as client:
             assert (await client.agent("x").read()).state == {"secret": secret}
+            if folders:  # it has no TLS
+                with pytest.raises(Invalid, match="needs TLS"):
+                    await client.members.add("b", client_endpoint="127.0.0.1:1", peer_endpoint="127.0.0.1:2")
         assert await cluster.stop("a") == 0
         assert bool(files_with(secret, data)) == (not folders)
 

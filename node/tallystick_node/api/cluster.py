@@ -67,6 +67,7 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
 
     Args:
         has_peers: False for the only node of a store in a folder, whose members cannot change.
+        lacks_tls: the node is encrypted and has no TLS, so it must stay the only member.
         recheck: `ReplicatedLog.recheck_newest`, since these changes are no commands that carry the position of rules.
     """
 
@@ -77,10 +78,12 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
         headers: Headers,
         *,
         has_peers: bool = True,
+        lacks_tls: bool = False,
         recheck: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
         self._control = control
         self._has_peers = has_peers
+        self._lacks_tls = lacks_tls
         self._recheck = recheck
         self._describe = describe
         self._headers = headers
@@ -135,6 +138,9 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
     ) -> cluster_pb2.MembersResponse:
         if not self._has_peers:
             message = "a store in a folder has one node: make a cluster of it with `tallystick restore FOLDER`"
+            raise Invalid(message, reason=Reason.INVALID_MEMBERS)
+        if self._lacks_tls and kind == MemberChange.KIND_ADD:
+            message = "an encrypted node needs TLS to have peers: restart it with tls_ca, tls_cert and tls_key first"
             raise Invalid(message, reason=Reason.INVALID_MEMBERS)
         if self._recheck is not None:
             await self._recheck(calls.timeout_s(context))

@@ -51,9 +51,10 @@ def plain(folder: Path, masters: list[MasterKey]) -> None:
 @folder_argument
 @key_options
 def rotate(folder: Path, masters: list[MasterKey]) -> None:
-    """Write all files of a stopped node again with a new data key, and remove the former keys.
+    """Write all files of a stopped node again with a new data key.
 
-    Needs the master key and the public recovery key. After an interruption, run it again.
+    The former data keys are removed. Needs the master key and the public recovery key. After an interruption, run it
+    again.
     """
     folder = data_folder(folder)
     given, stored = _master_first(_with_store_key(folder, masters)), find_keyring(folder)

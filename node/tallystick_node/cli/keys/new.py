@@ -23,9 +23,10 @@ PRIVATE_NAME: Final = "recovery.key"
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default="keys")
 @click.option("--only", type=click.Choice(["master", "recovery"]), help="Make only this key, to replace a former one.")
 def new(folder: Path, only: str | None) -> None:
-    """Make a master key and a recovery key in FOLDER (default: keys), and print where they belong.
+    """Make a master key and a recovery key, and print where they belong.
 
-    Existing files are never overwritten. With a master key in a key service, use --only recovery.
+    They are written to FOLDER, by default `keys`. Existing files are never overwritten. With a master key in a key
+    service, use --only recovery.
     """
     contents: dict[str, bytes] = {}
     if only != "recovery":

@@ -28,7 +28,10 @@ class _DataKey(TypedDict):
 @folder_argument
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def show(folder: Path, as_json: bool) -> None:
-    """Show which keys a data folder needs, and which of its files are plain. Needs no key; the node may run."""
+    """Show the keys that a data folder needs, and its plain files.
+
+    It needs no key, and the node may be running.
+    """
     with storage_failures():
         folder = data_folder(folder)
         stored, files = find_keyring(folder), key_ids_of_files(folder)
