@@ -32,7 +32,7 @@ from tallystick_node.cli.keys.file_keys import with_store_keys
 from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import clock, size, write_json
 from tallystick_node.cli.printable import printable
-from tallystick_node.cli.serve import storage_exit_code
+from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import read_duration
 from tallystick_node.storage.encryption.errors import NoKeyError
 from tallystick_node.storage.encryption.master_keys import MasterKey

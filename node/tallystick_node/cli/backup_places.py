@@ -13,7 +13,7 @@ import click
 
 from tallystick_node.backups.repository import BackupBucket, BackupFolder, BackupRepository, download
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.serve import storage_exit_code
+from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.config.parsers import read_s3_location
 from tallystick_node.config.values import S3Location
 from tallystick_node.storage.errors import StorageError

@@ -23,7 +23,7 @@ from tallystick_node.cli.keys.file_keys import with_store_keys
 from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.printable import printable
-from tallystick_node.cli.serve import storage_exit_code
+from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import duration, read_duration
 from tallystick_node.storage.encryption.folder import open_stopped_folder
 from tallystick_node.storage.encryption.master_keys import MasterKey

@@ -38,7 +38,8 @@ def _load_sign(key: Path) -> Sign:
 
 def _encryptor(encryption_key: str | None, recovery_file: str | None) -> Encryptor:
     # imported here for the same reason
-    from tallystick_node.cli.keys.options import master_key, recovery_key, storage_failures
+    from tallystick_node.cli.keys.options import recovery_key
+    from tallystick_node.cli.storage_access import master_key, storage_failures
     from tallystick_node.storage.encryption.data_keys import DataKey
     from tallystick_node.storage.encryption.encrypted_file import Encryptor
 

@@ -22,7 +22,8 @@ from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.cli.printable import printable
 from tallystick_node.cli.restore_keys import KeyOptions
 from tallystick_node.cli.restored_access import show_access
-from tallystick_node.cli.serve import setting_options, storage_exit_code
+from tallystick_node.cli.serve import setting_options
+from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.store_folder import new_restore_id, restore_store, stopped_data
 from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS

@@ -10,7 +10,8 @@ from tallystick._store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
 from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError, restore_keys
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.keys.file_keys import store_key, with_store_keys
-from tallystick_node.cli.keys.options import master_key, recovery_key
+from tallystick_node.cli.keys.options import recovery_key
+from tallystick_node.cli.storage_access import master_key
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.master_keys import MasterKey

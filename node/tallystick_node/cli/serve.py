@@ -17,8 +17,7 @@ import uvloop
 from tallystick_node.cli import logs
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.grpc_log import log_grpc_messages
-from tallystick_node.cli.keys.options import master_key
-from tallystick_node.cli.keys.options import storage_exit_code as storage_exit_code
+from tallystick_node.cli.storage_access import master_key, storage_exit_code
 from tallystick_node.config.key_settings import key_variables
 from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS

@@ -18,7 +18,7 @@ from tallystick_node.backups.restore import Restored, RestoreId, restore
 from tallystick_node.cli.child_nodes import LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.restored_access import show_access
-from tallystick_node.cli.serve import storage_exit_code
+from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.consensus.members import FIRST_GROUP, Member, Members
 from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.identity import FOLDER_NODE_ID

@@ -1,12 +1,11 @@
-"""Options for commands that open encrypted files, and the exit codes of storage errors."""
+"""Options for commands that open encrypted files."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,49 +14,14 @@ import click
 from tallystick._folder.files import data_folder_of
 from tallystick._pem import is_encrypted, read_pem
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.config.key_settings import read_key_location, read_key_path
+from tallystick_node.cli.storage_access import master_key, storage_failures
+from tallystick_node.config.key_settings import read_key_path
 from tallystick_node.config.values import ConfigError
-from tallystick_node.storage import errors
-from tallystick_node.storage.encryption.errors import KeyUnavailableError, NoKeyError
-from tallystick_node.storage.encryption.master_keys import MasterKey, open_master_key, read_key_file
+from tallystick_node.storage.encryption.master_keys import read_key_file
 from tallystick_node.storage.encryption.recovery_key import RecoveryKey, read_private_half, read_public_half
 from tallystick_node.storage.identity import IDENTITY_NAME
 
 PASSPHRASE_VARIABLE: Final = "TALLYSTICK_RECOVERY_PASSPHRASE"  # noqa: S105 - its name
-
-_DAMAGE: Final = (
-    errors.JournalDamagedError,
-    errors.IdentityDamagedError,
-    errors.DatabaseDamagedError,
-    errors.BackupDamagedError,
-)
-
-
-def storage_exit_code(error: errors.StorageError) -> ExitCode:
-    """Return the exit code for an error of a data folder or a key."""
-    if isinstance(error, _DAMAGE):
-        return ExitCode.CORRUPT
-    if isinstance(error, NoKeyError):
-        return ExitCode.USAGE
-    may_pass = (errors.DataFolderInUseError, errors.DiskFailedError, KeyUnavailableError)
-    return ExitCode.UNAVAILABLE if isinstance(error, may_pass) else ExitCode.REFUSED
-
-
-@contextlib.contextmanager
-def storage_failures() -> Iterator[None]:
-    """Raise a `StorageError` of the block as `CliError`."""
-    try:
-        yield
-    except errors.StorageError as error:
-        raise CliError(str(error), storage_exit_code(error)) from error
-
-
-def master_key(name: str, location: str) -> MasterKey:
-    """Open the master key of a setting or option. Raises `ConfigError` with its name, or `KeyUnavailableError`."""
-    try:
-        return open_master_key(read_key_location(location))
-    except ValueError as error:
-        raise ConfigError(name, str(error)) from None
 
 
 def recovery_key(path: str) -> RecoveryKey:
