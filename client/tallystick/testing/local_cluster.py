@@ -47,6 +47,8 @@ from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
 
 if TYPE_CHECKING:
+    from tallystick.secrets.sources import SecretSource
+    from tallystick.secrets.subject_keys import SubjectKeys
     from tallystick.testing.history import History
     from tallystick.testing.sync_cluster import SyncLocalCluster
 
@@ -186,6 +188,9 @@ class LocalCluster(MachineFaults, LinkFaults):
         name: str = "",
         place: str = CLIENTS,
         history: History | None = None,
+        secrets: Iterable[SecretSource | SubjectKeys] = (),
+        redact: bool = False,
+        store_key: str | bytes | None = None,
     ) -> Client:
         """Return a client. It starts with these nodes, or with all, and learns the leader from any of them.
 
@@ -194,6 +199,7 @@ class LocalCluster(MachineFaults, LinkFaults):
                 cluster has at most 100 names.
             place: "clients"; or a node, on whose side of every cut the client is.
             history: records the client's operations, for the checkers.
+            secrets: as for `tallystick.connect`, like `redact` and `store_key`.
 
         Raises:
             ValueError: an unknown node or place; or the name is that of a node, or of a client at another place.
@@ -210,6 +216,9 @@ class LocalCluster(MachineFaults, LinkFaults):
             timeout_s=timeout_s,
             actor=actor,
             schemas=schemas,
+            secrets=secrets,
+            redact=redact,
+            store_key=store_key,
             outside=self._client_environment(name, place),
         )
         return self._added(client, name, place, history)

@@ -26,6 +26,8 @@ from tallystick.testing.network import CLIENTS
 from tallystick.testing.node_process import LocalClusterError
 
 if TYPE_CHECKING:
+    from tallystick.secrets.sources import SecretSource
+    from tallystick.secrets.subject_keys import SubjectKeys
     from tallystick.testing.history import History
     from tallystick.testing.link_faults import Partitioned
     from tallystick.testing.local_cluster import LocalCluster
@@ -129,6 +131,9 @@ class SyncLocalCluster:
         name: str = "",
         place: str = CLIENTS,
         history: History | None = None,
+        secrets: Iterable[SecretSource | SubjectKeys] = (),
+        redact: bool = False,
+        store_key: str | bytes | None = None,
     ) -> tallystick.sync.SyncClient:
         """Return a blocking client. It starts with these nodes, or with all; see `LocalCluster.connect`."""
         inner = self._inner.connect(
@@ -138,6 +143,9 @@ class SyncLocalCluster:
             timeout_s=timeout_s,
             actor=actor,
             schemas=schemas,
+            secrets=secrets,
+            redact=redact,
+            store_key=store_key,
             name=name,
             place=place,
             history=history,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Collection, Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tallystick import Client, Consistency, NodeStatus, Role, TallystickError
 from tallystick.schemas.known_schemas import SchemaKnowledge
@@ -18,6 +18,10 @@ from tallystick_node.sim.link_faults import OBSERVER
 from tallystick_node.sim.network import CLIENTS, Network
 from tallystick_node.sim.node import CLIENT_PORT, PEER_PORT
 from tallystick_node.sim.trace import Trace
+
+if TYPE_CHECKING:
+    from tallystick.secrets.sources import SecretSource
+    from tallystick.secrets.subject_keys import SubjectKeys
 
 START_S: Final = 30.0
 """Time in which a started node must answer, and a healthy cluster must have a leader. All times are virtual."""
@@ -68,6 +72,9 @@ class Clients(Faults):
         identity: str | None = None,
         name: str = "",
         history: History | None = None,
+        secrets: Iterable[SecretSource | SubjectKeys] = (),
+        redact: bool = False,
+        store_key: str | bytes | None = None,
     ) -> Client:
         """Return a real client on the simulated network. It knows all nodes, or at first only the given ones.
 
@@ -80,6 +87,7 @@ class Clients(Faults):
             identity: in place of that of the cluster's other clients.
             name: makes the client an end of links, so that a fault can concern it alone. Clients may share a name.
             history: records the client's operations, for the checkers.
+            secrets: as for `tallystick.connect`, like `redact` and `store_key`.
 
         Raises:
             ValueError: the name is that of a node, or of a client at another place.
@@ -92,6 +100,9 @@ class Clients(Faults):
             timeout_s=timeout_s,
             actor=actor,
             schemas=schemas,
+            secrets=secrets,
+            redact=redact,
+            store_key=store_key,
             observe=observe,
             outside=self._environment(name, place, identity),
         )
