@@ -59,6 +59,8 @@ FIGURES: Final = (
     Figure("lease_append_ms", "append under a lease, one after another, p50", "ms"),
     Figure("lease_ratio", "append under a lease over one without, in turns", "x", 1.05),
     Figure("access_ratio", "append with access rules and audit over one without, both with TLS, in turns", "x", 1.05),
+    Figure("encryption_ratio", "append on encrypted nodes over one on plain ones, both with TLS, in turns", "x", 1.15),
+    Figure("encryption_callers_ratio", "the same with 64 callers", "x", 1.15),
     Figure("observing_ratio", "append that says another log was read over one that says nothing, in turns", "x"),
     Figure("observing_64_ratio", "the same, of 64 other logs", "x"),
     Figure("compare_ms", "which of two mutations happened before, p50", "ms"),
