@@ -42,7 +42,9 @@ def erase(
     yes: bool,
     as_json: bool,
 ) -> None:
-    """Destroy the key of the subject NAME, so that no copy of its values can be read, in backups neither.
+    """Destroy the key of the subject NAME.
+
+    Then no copy of its values can be read, in backups neither.
 
     Exits with 1 if the store has no key for NAME: it was erased before, or the name or the store is another.
     """
