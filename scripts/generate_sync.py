@@ -78,6 +78,7 @@ BASES: Final = (
     ("contexts/views/root", "View"),
     ("contexts/client_methods", "ContextMethods"),
     ("_event_methods", "EventMethods"),
+    ("_overview_methods", "OverviewMethods"),
     ("_question_methods", "QuestionMethods"),
 )
 """What is inherited from them is handed on too; each comes after its own base."""

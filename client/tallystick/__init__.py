@@ -94,6 +94,7 @@ if TYPE_CHECKING:
         StateDigest,
     )
     from tallystick._model.names import quote, unquote
+    from tallystick._model.overview import Activity, AgentSummary, Overview, StopReason
     from tallystick._model.schemas import Schema
     from tallystick._model.secret import Secret
     from tallystick._model.status import (
@@ -104,6 +105,15 @@ if TYPE_CHECKING:
         NodeStatus,
         RetentionStatus,
         Role,
+    )
+    from tallystick._model.timeline import (
+        Timeline,
+        TimelineCheckpoint,
+        TimelineFork,
+        TimelineLease,
+        TimelineSample,
+        TimelineStep,
+        TimelineTurn,
     )
     from tallystick._rpc.tls import TLS
     from tallystick.access import Access, AccessRules, Caller
@@ -166,6 +176,16 @@ _NAMES: Final = {
     "_model.json": ("JSON", "JSONLike", "PayloadRef", "pointer", "split_pointer"),
     "_model.names": ("quote", "unquote"),
     "_model.listings": ("AgentInfo", "BranchInfo", "ContextInfo", "LeaseChange", "LeaseInfo", "NamedState"),
+    "_model.overview": ("Activity", "AgentSummary", "Overview", "StopReason"),
+    "_model.timeline": (
+        "Timeline",
+        "TimelineCheckpoint",
+        "TimelineFork",
+        "TimelineLease",
+        "TimelineSample",
+        "TimelineStep",
+        "TimelineTurn",
+    ),
     "_model.log": (
         "Appended",
         "Checkpoint",
@@ -261,8 +281,10 @@ __all__ = [
     "TLS",
     "Access",
     "AccessRules",
+    "Activity",
     "Agent",
     "AgentInfo",
+    "AgentSummary",
     "AlreadyExists",
     "AppendStream",
     "Appended",
@@ -326,6 +348,7 @@ __all__ = [
     "Operation",
     "OperationKind",
     "Overloaded",
+    "Overview",
     "Pause",
     "PayloadInfo",
     "PayloadProgress",
@@ -359,6 +382,7 @@ __all__ = [
     "Step",
     "StepStatus",
     "Steps",
+    "StopReason",
     "Supervisor",
     "TallystickError",
     "Team",
@@ -367,6 +391,13 @@ __all__ = [
     "TeamCheckpointEvent",
     "TeamState",
     "TeamTransaction",
+    "Timeline",
+    "TimelineCheckpoint",
+    "TimelineFork",
+    "TimelineLease",
+    "TimelineSample",
+    "TimelineStep",
+    "TimelineTurn",
     "Transacted",
     "Turn",
     "Unavailable",

@@ -19,6 +19,7 @@ from tallystick._model.listings import AgentInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
+from tallystick._overview_methods import OverviewMethods
 from tallystick._question_methods import QuestionMethods
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
@@ -129,7 +130,7 @@ def connect(
     )
 
 
-class Client(ContextMethods, EventMethods, QuestionMethods):
+class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
     """Client of one namespace of a cluster. Created by `connect`; use it with `async with`, or call `close`."""
 
     def __init__(

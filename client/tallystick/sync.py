@@ -53,9 +53,11 @@ from tallystick._model.log import (
     Snapshot,
     StateDigest,
 )
+from tallystick._model.overview import Activity, Overview
 from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subject
 from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
+from tallystick._model.timeline import Timeline
 from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
 from tallystick._sync_run import run_sync
@@ -628,6 +630,41 @@ class SyncClient:
         """
         return SyncIterator(self._portal, self._inner.watch_changed(observed, timeout_s=timeout_s))
 
+    def overview(
+        self,
+        *,
+        state: Activity | str | None = None,
+        prefix: str = "",
+        after: str = "",
+        limit: int = 100,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Overview:
+        """Count the agents that are working, waiting for a person, idle and stopped, and return a page of them.
+
+        Agents that hold a lease or have a question are included even before their first write. A node looks at all
+        agents for the first call, and later only at those that have changed, so polling is cheap.
+
+        Example:
+            overview = client.overview(state="waiting")
+            print(overview.counts[Activity.WORKING], "work; waiting:", [agent.name for agent in overview.agents])
+
+        Args:
+            state: list only agents with this `Activity`. All are counted.
+            prefix: count and list only names with this prefix.
+            after: list only names that sort after this one: `next_after` of the previous page.
+            limit: maximum number of agents in the page, up to 1000.
+
+        Raises:
+            Invalid: an argument is not valid.
+            Unavailable: `BEHIND`, the node has an older version.
+        """
+        return self._portal.run(
+            self._inner.overview(
+                state=state, prefix=prefix, after=after, limit=limit, consistency=consistency, timeout_s=timeout_s
+            )
+        )
+
     def questions(
         self, *, agent: str | None = None, follow: bool = False, timeout_s: float | None = None
     ) -> SyncIterator[Question]:
@@ -684,6 +721,42 @@ class SyncAgent:
     def history(self) -> SyncHistory:
         """The agent's history: differences, reverts, undo and redo."""
         return SyncHistory(self._portal, self._inner.history)
+
+    def timeline(
+        self,
+        *,
+        first_seq: int = 1,
+        last_seq: int | None = None,
+        samples: int = 200,
+        limit: int = 200,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Timeline:
+        """Summarize a range of the log of any length in one call: times, checkpoints, turns, steps, leases, forks.
+
+        Example:
+            for step in (agent.timeline()).open_steps:
+                print(step.name, "began at seq", step.begun_seq)
+
+        Args:
+            first_seq, last_seq: both are included; None: the end of the log. Cut to the retained mutations.
+            samples: maximum number of mutations whose time is returned, up to 1000.
+            limit: maximum length of each other list, up to 1000.
+
+        Raises:
+            NotFound: the agent or the branch does not exist.
+            Unavailable: `BEHIND`, the node has an older version.
+        """
+        return self._portal.run(
+            self._inner.timeline(
+                first_seq=first_seq,
+                last_seq=last_seq,
+                samples=samples,
+                limit=limit,
+                consistency=consistency,
+                timeout_s=timeout_s,
+            )
+        )
 
     def run(
         self, function: Callable[..., ResultT], *args: object, resume: bool = True, ttl_s: float = DEFAULT_TTL_S

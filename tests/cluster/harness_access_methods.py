@@ -123,7 +123,7 @@ CONDITION = {"agent": ref("two"), "expected_seq": 0}
 CASES: list[Case] = [
     # Agents
     *_cases("Read ListMutations GetCheckpoint ListCheckpoints FindCheckpoints", ONE, named("read", "one")),
-    *_cases("GetStep ListSteps ListBranches FindMergeBase", ONE, named("read", "one")),
+    *_cases("GetStep ListSteps ListBranches FindMergeBase GetTimeline", ONE, named("read", "one")),
     *_cases("DescribeLease", ONE, named("read", "one")._replace(instead="write")),
     *_cases("ReadStates", {**ONE, "points": [{}]}, named("read", "one")),
     *_cases("Append AppendStream", append("one"), named("write", "one")),
@@ -150,7 +150,7 @@ CASES: list[Case] = [
     *_cases("Compare", {"a": ONE, "b": {"agent": ref("two", OTHER)}}, whole("read"), whole("read", OTHER)),
     # Listings
     *_cases("ListAgents", TEAM, filtered()._replace(instead="answer")),
-    *_cases("ListStates ListLeases", TEAM, filtered()),
+    *_cases("ListStates ListLeases GetOverview", TEAM, filtered()),
     *_cases("ListContexts", TEAM, filtered("contexts")),
     *_cases("ListNamespaces", {}),
     *_cases("Watch", {**WATCH, "agent": "one"}, named("read", "one"), variant="agent"),

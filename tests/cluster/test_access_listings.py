@@ -161,6 +161,13 @@ async def test_listings_and_watches_agree_with_a_model(cluster):
                 assert len(page.states) == limit
             assert plain(names) == expected(agents)
 
+            overview = await ann.overview(prefix=prefix, after=after, limit=limit)
+            counted = [name for name in STORED if name.startswith(prefix) and matches(agents, name)]
+            waiting = sum(name in ASKERS for name in counted)
+            assert overview.counts["idle"] == len(counted) - waiting
+            assert overview.counts["waiting"] == waiting + "zz".startswith(prefix)
+            assert plain(each.name for each in overview.agents) == expected(agents)[:limit]
+
             questions = [name for name, owner in owners.items() if matches(agents + answers, owner)]
             listed = await list_agents(namespace=namespace, prefix=QUESTIONS, limit=limit)
             assert [name for name in listed if not name.endswith("/last")] == questions

@@ -12,8 +12,11 @@ from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike
 from tallystick._model.listings import QUESTIONS, BranchInfo
 from tallystick._model.log import Consistency, Revision
+from tallystick._model.timeline import Timeline
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._rpc.paged_read import PagedRead
 from tallystick.agents.history_remover import HistoryRemover
+from tallystick.agents.timeline import read_timeline
 from tallystick.branches import Branches
 from tallystick.erasure import Erasure, ErasureWait
 from tallystick.errors import AlreadyExists, Invalid, Reason, TallystickError
@@ -59,6 +62,34 @@ class Agent(HistoryRemover):
     def history(self) -> History:
         """The agent's history: differences, reverts, undo and redo."""
         return History(self, self._branches, partial(self._calls.redacted, self.name))
+
+    async def timeline(
+        self,
+        *,
+        first_seq: int = 1,
+        last_seq: int | None = None,
+        samples: int = 200,
+        limit: int = 200,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Timeline:
+        """Summarize a range of the log of any length in one call: times, checkpoints, turns, steps, leases, forks.
+
+        Example:
+            for step in (await agent.timeline()).open_steps:
+                print(step.name, "began at seq", step.begun_seq)
+
+        Args:
+            first_seq, last_seq: both are included; None: the end of the log. Cut to the retained mutations.
+            samples: maximum number of mutations whose time is returned, up to 1000.
+            limit: maximum length of each other list, up to 1000.
+
+        Raises:
+            NotFound: the agent or the branch does not exist.
+            Unavailable: `BEHIND`, the node has an older version.
+        """
+        read = PagedRead(self._calls, consistency or self._consistency, timeout_s)
+        return await read_timeline(read, self._ref, (first_seq, last_seq), samples, limit)
 
     async def run(
         self,

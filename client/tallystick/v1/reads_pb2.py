@@ -23,38 +23,68 @@ _sym_db = _symbol_database.Default()
 
 
 from tallystick.v1 import common_pb2 as tallystick_dot_v1_dot_common__pb2
+from tallystick.v1 import lease_pb2 as tallystick_dot_v1_dot_lease__pb2
 from tallystick.v1 import state_pb2 as tallystick_dot_v1_dot_state__pb2
+from tallystick.v1 import step_pb2 as tallystick_dot_v1_dot_step__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19tallystick/v1/reads.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\x1a\x19tallystick/v1/state.proto\"6\n\tSelection\x12\r\n\x05paths\x18\x01 \x03(\t\x12\x11\n\x04last\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x07\n\x05_last\"N\n\tReadPoint\x12\r\n\x03seq\x18\x01 \x01(\x04H\x00\x12\x14\n\ncheckpoint\x18\x02 \x01(\tH\x00\x12\x16\n\x0ctime_unix_ms\x18\x03 \x01(\x04H\x00\x42\x04\n\x02\x61t\"\xd3\x01\n\rSelectedState\x12\r\n\x05parts\x18\x01 \x03(\x0c\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\x0c\n\x04hash\x18\x03 \x01(\x0c\x12\x14\n\x0ctime_unix_ms\x18\x04 \x01(\x04\x12\x15\n\rstate_version\x18\x05 \x01(\r\x12)\n\x08revision\x18\x06 \x01(\x0b\x32\x17.tallystick.v1.Revision\x12\x31\n\ncheckpoint\x18\x07 \x01(\x0b\x32\x1d.tallystick.v1.CheckpointInfo\x12\r\n\x05\x61gent\x18\x08 \x01(\t\"\xbf\x01\n\x11ReadStatesRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12(\n\x06points\x18\x03 \x03(\x0b\x32\x18.tallystick.v1.ReadPoint\x12+\n\tselection\x18\x04 \x01(\x0b\x32\x18.tallystick.v1.Selection\"q\n\x12ReadStatesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x06states\x18\x02 \x03(\x0b\x32\x1c.tallystick.v1.SelectedState\"\xae\x01\n\x11ListStatesRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\x12+\n\tselection\x18\x06 \x01(\x0b\x32\x18.tallystick.v1.Selection\"\x85\x01\n\x12ListStatesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x06states\x18\x02 \x03(\x0b\x32\x1c.tallystick.v1.SelectedState\x12\x12\n\nnext_after\x18\x03 \x01(\t\"0\n\x11MetadataCondition\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"0\n\x0f\x43heckpointRange\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\"\x92\x02\n\x16\x46indCheckpointsRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x14\n\x0cnewest_first\x18\x03 \x01(\x08\x12\x0e\n\x06prefix\x18\x04 \x01(\t\x12/\n\x05where\x18\x05 \x03(\x0b\x32 .tallystick.v1.MetadataCondition\x12\x0e\n\x06\x62\x65\x66ore\x18\x06 \x01(\t\x12-\n\x05range\x18\x07 \x01(\x0b\x32\x1e.tallystick.v1.CheckpointRange\x12\r\n\x05limit\x18\x08 \x01(\r\"\xaa\x01\n\x17\x46indCheckpointsResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x32\n\x0b\x63heckpoints\x18\x02 \x03(\x0b\x32\x1d.tallystick.v1.CheckpointInfo\x12,\n\x04rest\x18\x03 \x01(\x0b\x32\x1e.tallystick.v1.CheckpointRange2\x95\x02\n\x0bReadService\x12Q\n\nReadStates\x12 .tallystick.v1.ReadStatesRequest\x1a!.tallystick.v1.ReadStatesResponse\x12Q\n\nListStates\x12 .tallystick.v1.ListStatesRequest\x1a!.tallystick.v1.ListStatesResponse\x12`\n\x0f\x46indCheckpoints\x12%.tallystick.v1.FindCheckpointsRequest\x1a&.tallystick.v1.FindCheckpointsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19tallystick/v1/reads.proto\x12\rtallystick.v1\x1a\x1atallystick/v1/common.proto\x1a\x19tallystick/v1/lease.proto\x1a\x19tallystick/v1/state.proto\x1a\x18tallystick/v1/step.proto\"6\n\tSelection\x12\r\n\x05paths\x18\x01 \x03(\t\x12\x11\n\x04last\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x07\n\x05_last\"N\n\tReadPoint\x12\r\n\x03seq\x18\x01 \x01(\x04H\x00\x12\x14\n\ncheckpoint\x18\x02 \x01(\tH\x00\x12\x16\n\x0ctime_unix_ms\x18\x03 \x01(\x04H\x00\x42\x04\n\x02\x61t\"\xd3\x01\n\rSelectedState\x12\r\n\x05parts\x18\x01 \x03(\x0c\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\x0c\n\x04hash\x18\x03 \x01(\x0c\x12\x14\n\x0ctime_unix_ms\x18\x04 \x01(\x04\x12\x15\n\rstate_version\x18\x05 \x01(\r\x12)\n\x08revision\x18\x06 \x01(\x0b\x32\x17.tallystick.v1.Revision\x12\x31\n\ncheckpoint\x18\x07 \x01(\x0b\x32\x1d.tallystick.v1.CheckpointInfo\x12\r\n\x05\x61gent\x18\x08 \x01(\t\"\xbf\x01\n\x11ReadStatesRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12(\n\x06points\x18\x03 \x03(\x0b\x32\x18.tallystick.v1.ReadPoint\x12+\n\tselection\x18\x04 \x01(\x0b\x32\x18.tallystick.v1.Selection\"q\n\x12ReadStatesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x06states\x18\x02 \x03(\x0b\x32\x1c.tallystick.v1.SelectedState\"\xae\x01\n\x11ListStatesRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\x12+\n\tselection\x18\x06 \x01(\x0b\x32\x18.tallystick.v1.Selection\"\x85\x01\n\x12ListStatesResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x06states\x18\x02 \x03(\x0b\x32\x1c.tallystick.v1.SelectedState\x12\x12\n\nnext_after\x18\x03 \x01(\t\"0\n\x11MetadataCondition\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"0\n\x0f\x43heckpointRange\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\"\x92\x02\n\x16\x46indCheckpointsRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x14\n\x0cnewest_first\x18\x03 \x01(\x08\x12\x0e\n\x06prefix\x18\x04 \x01(\t\x12/\n\x05where\x18\x05 \x03(\x0b\x32 .tallystick.v1.MetadataCondition\x12\x0e\n\x06\x62\x65\x66ore\x18\x06 \x01(\t\x12-\n\x05range\x18\x07 \x01(\x0b\x32\x1e.tallystick.v1.CheckpointRange\x12\r\n\x05limit\x18\x08 \x01(\r\"\xaa\x01\n\x17\x46indCheckpointsResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x32\n\x0b\x63heckpoints\x18\x02 \x03(\x0b\x32\x1d.tallystick.v1.CheckpointInfo\x12,\n\x04rest\x18\x03 \x01(\x0b\x32\x1e.tallystick.v1.CheckpointRange\"\xad\x01\n\x12GetOverviewRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x0e\n\x06prefix\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\x12)\n\x08\x61\x63tivity\x18\x06 \x01(\x0e\x32\x17.tallystick.v1.Activity\"\xbd\x01\n\x0c\x41gentSummary\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\x08\x61\x63tivity\x18\x02 \x01(\x0e\x32\x17.tallystick.v1.Activity\x12\x0b\n\x03seq\x18\x03 \x01(\x04\x12\x14\n\x0ctime_unix_ms\x18\x04 \x01(\x04\x12\x0e\n\x06holder\x18\x05 \x01(\t\x12\x11\n\tquestions\x18\x06 \x01(\r\x12.\n\x0bstop_reason\x18\x07 \x01(\x0e\x32\x19.tallystick.v1.StopReason\"J\n\rActivityCount\x12)\n\x08\x61\x63tivity\x18\x01 \x01(\x0e\x32\x17.tallystick.v1.Activity\x12\x0e\n\x06\x61gents\x18\x02 \x01(\x04\"\xf3\x01\n\x13GetOverviewResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12,\n\x06\x63ounts\x18\x02 \x03(\x0b\x32\x1c.tallystick.v1.ActivityCount\x12+\n\x06\x61gents\x18\x03 \x03(\x0b\x32\x1b.tallystick.v1.AgentSummary\x12\x12\n\nnext_after\x18\x04 \x01(\t\x12)\n\x08revision\x18\x05 \x01(\x0b\x32\x17.tallystick.v1.Revision\x12\x13\n\x0bis_complete\x18\x06 \x01(\x08\"\xc0\x01\n\x12GetTimelineRequest\x12&\n\x05\x61gent\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.AgentRef\x12+\n\x07options\x18\x02 \x01(\x0b\x32\x1a.tallystick.v1.ReadOptions\x12\x11\n\tfirst_seq\x18\x03 \x01(\x04\x12\x15\n\x08last_seq\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x0f\n\x07samples\x18\x05 \x01(\r\x12\r\n\x05limit\x18\x06 \x01(\rB\x0b\n\t_last_seq\"B\n\x0eTimelineSample\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x14\n\x0ctime_unix_ms\x18\x02 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\"E\n\x12TimelineCheckpoint\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\x0ctime_unix_ms\x18\x03 \x01(\x04\"4\n\x0cTimelineTurn\x12\x11\n\tbegun_seq\x18\x01 \x01(\x04\x12\x11\n\tended_seq\x18\x02 \x01(\x04\"\xac\x01\n\x0cTimelineStep\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12)\n\x06status\x18\x03 \x01(\x0e\x32\x19.tallystick.v1.StepStatus\x12\x11\n\tbegun_seq\x18\x04 \x01(\x04\x12\x11\n\tended_seq\x18\x05 \x01(\x04\x12\x15\n\rbegun_unix_ms\x18\x06 \x01(\x04\x12\x15\n\rended_unix_ms\x18\x07 \x01(\x04\"}\n\rTimelineLease\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12*\n\x06\x63hange\x18\x02 \x01(\x0e\x32\x1a.tallystick.v1.LeaseChange\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06holder\x18\x04 \x01(\t\x12\x14\n\x0ctime_unix_ms\x18\x05 \x01(\x04\"+\n\x0cTimelineFork\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\t\"\xeb\x03\n\x13GetTimelineResponse\x12-\n\x06header\x18\x01 \x01(\x0b\x32\x1d.tallystick.v1.ResponseHeader\x12\x11\n\tfirst_seq\x18\x02 \x01(\x04\x12\x10\n\x08last_seq\x18\x03 \x01(\x04\x12\x12\n\noldest_seq\x18\x04 \x01(\x04\x12\x10\n\x08head_seq\x18\x05 \x01(\x04\x12.\n\x07samples\x18\x06 \x03(\x0b\x32\x1d.tallystick.v1.TimelineSample\x12\x36\n\x0b\x63heckpoints\x18\x07 \x03(\x0b\x32!.tallystick.v1.TimelineCheckpoint\x12*\n\x05turns\x18\x08 \x03(\x0b\x32\x1b.tallystick.v1.TimelineTurn\x12*\n\x05steps\x18\t \x03(\x0b\x32\x1b.tallystick.v1.TimelineStep\x12/\n\nopen_steps\x18\n \x03(\x0b\x32\x1b.tallystick.v1.TimelineStep\x12,\n\x06leases\x18\x0b \x03(\x0b\x32\x1c.tallystick.v1.TimelineLease\x12*\n\x05\x66orks\x18\x0c \x03(\x0b\x32\x1b.tallystick.v1.TimelineFork\x12\x0f\n\x07partial\x18\r \x03(\t*y\n\x08\x41\x63tivity\x12\x18\n\x14\x41\x43TIVITY_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41\x43TIVITY_WORKING\x10\x01\x12\x14\n\x10\x41\x43TIVITY_WAITING\x10\x02\x12\x11\n\rACTIVITY_IDLE\x10\x03\x12\x14\n\x10\x41\x43TIVITY_STOPPED\x10\x04*\xbe\x01\n\nStopReason\x12\x1b\n\x17STOP_REASON_UNSPECIFIED\x10\x00\x12\x16\n\x12STOP_REASON_PAUSED\x10\x01\x12\x1f\n\x1bSTOP_REASON_UNKNOWN_OUTCOME\x10\x02\x12\x1b\n\x17STOP_REASON_STEP_FAILED\x10\x03\x12\x1d\n\x19STOP_REASON_LEASE_EXPIRED\x10\x04\x12\x1e\n\x1aSTOP_REASON_RUN_UNFINISHED\x10\x05\x32\xc1\x03\n\x0bReadService\x12Q\n\nReadStates\x12 .tallystick.v1.ReadStatesRequest\x1a!.tallystick.v1.ReadStatesResponse\x12Q\n\nListStates\x12 .tallystick.v1.ListStatesRequest\x1a!.tallystick.v1.ListStatesResponse\x12`\n\x0f\x46indCheckpoints\x12%.tallystick.v1.FindCheckpointsRequest\x1a&.tallystick.v1.FindCheckpointsResponse\x12T\n\x0bGetOverview\x12!.tallystick.v1.GetOverviewRequest\x1a\".tallystick.v1.GetOverviewResponse\x12T\n\x0bGetTimeline\x12!.tallystick.v1.GetTimelineRequest\x1a\".tallystick.v1.GetTimelineResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.v1.reads_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SELECTION']._serialized_start=99
-  _globals['_SELECTION']._serialized_end=153
-  _globals['_READPOINT']._serialized_start=155
-  _globals['_READPOINT']._serialized_end=233
-  _globals['_SELECTEDSTATE']._serialized_start=236
-  _globals['_SELECTEDSTATE']._serialized_end=447
-  _globals['_READSTATESREQUEST']._serialized_start=450
-  _globals['_READSTATESREQUEST']._serialized_end=641
-  _globals['_READSTATESRESPONSE']._serialized_start=643
-  _globals['_READSTATESRESPONSE']._serialized_end=756
-  _globals['_LISTSTATESREQUEST']._serialized_start=759
-  _globals['_LISTSTATESREQUEST']._serialized_end=933
-  _globals['_LISTSTATESRESPONSE']._serialized_start=936
-  _globals['_LISTSTATESRESPONSE']._serialized_end=1069
-  _globals['_METADATACONDITION']._serialized_start=1071
-  _globals['_METADATACONDITION']._serialized_end=1119
-  _globals['_CHECKPOINTRANGE']._serialized_start=1121
-  _globals['_CHECKPOINTRANGE']._serialized_end=1169
-  _globals['_FINDCHECKPOINTSREQUEST']._serialized_start=1172
-  _globals['_FINDCHECKPOINTSREQUEST']._serialized_end=1446
-  _globals['_FINDCHECKPOINTSRESPONSE']._serialized_start=1449
-  _globals['_FINDCHECKPOINTSRESPONSE']._serialized_end=1619
-  _globals['_READSERVICE']._serialized_start=1622
-  _globals['_READSERVICE']._serialized_end=1899
+  _globals['_ACTIVITY']._serialized_start=3593
+  _globals['_ACTIVITY']._serialized_end=3714
+  _globals['_STOPREASON']._serialized_start=3717
+  _globals['_STOPREASON']._serialized_end=3907
+  _globals['_SELECTION']._serialized_start=152
+  _globals['_SELECTION']._serialized_end=206
+  _globals['_READPOINT']._serialized_start=208
+  _globals['_READPOINT']._serialized_end=286
+  _globals['_SELECTEDSTATE']._serialized_start=289
+  _globals['_SELECTEDSTATE']._serialized_end=500
+  _globals['_READSTATESREQUEST']._serialized_start=503
+  _globals['_READSTATESREQUEST']._serialized_end=694
+  _globals['_READSTATESRESPONSE']._serialized_start=696
+  _globals['_READSTATESRESPONSE']._serialized_end=809
+  _globals['_LISTSTATESREQUEST']._serialized_start=812
+  _globals['_LISTSTATESREQUEST']._serialized_end=986
+  _globals['_LISTSTATESRESPONSE']._serialized_start=989
+  _globals['_LISTSTATESRESPONSE']._serialized_end=1122
+  _globals['_METADATACONDITION']._serialized_start=1124
+  _globals['_METADATACONDITION']._serialized_end=1172
+  _globals['_CHECKPOINTRANGE']._serialized_start=1174
+  _globals['_CHECKPOINTRANGE']._serialized_end=1222
+  _globals['_FINDCHECKPOINTSREQUEST']._serialized_start=1225
+  _globals['_FINDCHECKPOINTSREQUEST']._serialized_end=1499
+  _globals['_FINDCHECKPOINTSRESPONSE']._serialized_start=1502
+  _globals['_FINDCHECKPOINTSRESPONSE']._serialized_end=1672
+  _globals['_GETOVERVIEWREQUEST']._serialized_start=1675
+  _globals['_GETOVERVIEWREQUEST']._serialized_end=1848
+  _globals['_AGENTSUMMARY']._serialized_start=1851
+  _globals['_AGENTSUMMARY']._serialized_end=2040
+  _globals['_ACTIVITYCOUNT']._serialized_start=2042
+  _globals['_ACTIVITYCOUNT']._serialized_end=2116
+  _globals['_GETOVERVIEWRESPONSE']._serialized_start=2119
+  _globals['_GETOVERVIEWRESPONSE']._serialized_end=2362
+  _globals['_GETTIMELINEREQUEST']._serialized_start=2365
+  _globals['_GETTIMELINEREQUEST']._serialized_end=2557
+  _globals['_TIMELINESAMPLE']._serialized_start=2559
+  _globals['_TIMELINESAMPLE']._serialized_end=2625
+  _globals['_TIMELINECHECKPOINT']._serialized_start=2627
+  _globals['_TIMELINECHECKPOINT']._serialized_end=2696
+  _globals['_TIMELINETURN']._serialized_start=2698
+  _globals['_TIMELINETURN']._serialized_end=2750
+  _globals['_TIMELINESTEP']._serialized_start=2753
+  _globals['_TIMELINESTEP']._serialized_end=2925
+  _globals['_TIMELINELEASE']._serialized_start=2927
+  _globals['_TIMELINELEASE']._serialized_end=3052
+  _globals['_TIMELINEFORK']._serialized_start=3054
+  _globals['_TIMELINEFORK']._serialized_end=3097
+  _globals['_GETTIMELINERESPONSE']._serialized_start=3100
+  _globals['_GETTIMELINERESPONSE']._serialized_end=3591
+  _globals['_READSERVICE']._serialized_start=3910
+  _globals['_READSERVICE']._serialized_end=4359
 # @@protoc_insertion_point(module_scope)

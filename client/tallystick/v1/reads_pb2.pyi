@@ -7,8 +7,11 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from tallystick.v1 import common_pb2 as _common_pb2
+from tallystick.v1 import lease_pb2 as _lease_pb2
 from tallystick.v1 import state_pb2 as _state_pb2
+from tallystick.v1 import step_pb2 as _step_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -19,6 +22,64 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _Activity:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ActivityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Activity.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ACTIVITY_UNSPECIFIED: _Activity.ValueType  # 0
+    ACTIVITY_WORKING: _Activity.ValueType  # 1
+    """the lease of one of its branches is held"""
+    ACTIVITY_WAITING: _Activity.ValueType  # 2
+    """it has a question without an answer"""
+    ACTIVITY_IDLE: _Activity.ValueType  # 3
+    ACTIVITY_STOPPED: _Activity.ValueType  # 4
+    """see `StopReason`"""
+
+class Activity(_Activity, metaclass=_ActivityEnumTypeWrapper):
+    """An agent has the first of these that applies: waiting, paused (stopped), working, stopped, idle."""
+
+ACTIVITY_UNSPECIFIED: Activity.ValueType  # 0
+ACTIVITY_WORKING: Activity.ValueType  # 1
+"""the lease of one of its branches is held"""
+ACTIVITY_WAITING: Activity.ValueType  # 2
+"""it has a question without an answer"""
+ACTIVITY_IDLE: Activity.ValueType  # 3
+ACTIVITY_STOPPED: Activity.ValueType  # 4
+"""see `StopReason`"""
+Global___Activity: _TypeAlias = Activity  # noqa: Y015
+
+class _StopReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StopReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StopReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STOP_REASON_UNSPECIFIED: _StopReason.ValueType  # 0
+    STOP_REASON_PAUSED: _StopReason.ValueType  # 1
+    STOP_REASON_UNKNOWN_OUTCOME: _StopReason.ValueType  # 2
+    """its newest step has not ended"""
+    STOP_REASON_STEP_FAILED: _StopReason.ValueType  # 3
+    """its newest step has failed"""
+    STOP_REASON_LEASE_EXPIRED: _StopReason.ValueType  # 4
+    STOP_REASON_RUN_UNFINISHED: _StopReason.ValueType  # 5
+    """its newest step belongs to a run that has not ended"""
+
+class StopReason(_StopReason, metaclass=_StopReasonEnumTypeWrapper):
+    """All but the first apply if the lease of `main` has ended, and its holder did not say that the work is done."""
+
+STOP_REASON_UNSPECIFIED: StopReason.ValueType  # 0
+STOP_REASON_PAUSED: StopReason.ValueType  # 1
+STOP_REASON_UNKNOWN_OUTCOME: StopReason.ValueType  # 2
+"""its newest step has not ended"""
+STOP_REASON_STEP_FAILED: StopReason.ValueType  # 3
+"""its newest step has failed"""
+STOP_REASON_LEASE_EXPIRED: StopReason.ValueType  # 4
+STOP_REASON_RUN_UNFINISHED: StopReason.ValueType  # 5
+"""its newest step belongs to a run that has not ended"""
+Global___StopReason: _TypeAlias = StopReason  # noqa: Y015
 
 @_typing.final
 class Selection(_message.Message):
@@ -391,3 +452,424 @@ class FindCheckpointsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FindCheckpointsResponse: _TypeAlias = FindCheckpointsResponse  # noqa: Y015
+
+@_typing.final
+class GetOverviewRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    ACTIVITY_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    prefix: _builtins.str
+    """of the names that are counted and listed"""
+    after: _builtins.str
+    """list only names that sort after this one"""
+    limit: _builtins.int
+    """0 means 100; at most 1000"""
+    activity: Global___Activity.ValueType
+    """list only these; unspecified: all"""
+    @_builtins.property
+    def options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        options: _common_pb2.ReadOptions | None = ...,
+        prefix: _builtins.str = ...,
+        after: _builtins.str = ...,
+        limit: _builtins.int = ...,
+        activity: Global___Activity.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "after", b"after", "limit", b"limit", "namespace", b"namespace", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOverviewRequest: _TypeAlias = GetOverviewRequest  # noqa: Y015
+
+@_typing.final
+class AgentSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ACTIVITY_FIELD_NUMBER: _builtins.int
+    SEQ_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    QUESTIONS_FIELD_NUMBER: _builtins.int
+    STOP_REASON_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    activity: Global___Activity.ValueType
+    seq: _builtins.int
+    """end of `main`; 0 if the agent has only a lease or a question"""
+    time_unix_ms: _builtins.int
+    """of the newest event of `main`"""
+    holder: _builtins.str
+    """of a lease that is held"""
+    questions: _builtins.int
+    """without an answer"""
+    stop_reason: Global___StopReason.ValueType
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        activity: Global___Activity.ValueType = ...,
+        seq: _builtins.int = ...,
+        time_unix_ms: _builtins.int = ...,
+        holder: _builtins.str = ...,
+        questions: _builtins.int = ...,
+        stop_reason: Global___StopReason.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "holder", b"holder", "name", b"name", "questions", b"questions", "seq", b"seq", "stop_reason", b"stop_reason", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AgentSummary: _TypeAlias = AgentSummary  # noqa: Y015
+
+@_typing.final
+class ActivityCount(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTIVITY_FIELD_NUMBER: _builtins.int
+    AGENTS_FIELD_NUMBER: _builtins.int
+    activity: Global___Activity.ValueType
+    agents: _builtins.int
+    def __init__(
+        self,
+        *,
+        activity: Global___Activity.ValueType = ...,
+        agents: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "agents", b"agents"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ActivityCount: _TypeAlias = ActivityCount  # noqa: Y015
+
+@_typing.final
+class GetOverviewResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    AGENTS_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.str
+    """`after` of the next page; empty: this is the last one"""
+    is_complete: _builtins.bool
+    """false: the node has not looked at all agents yet, and continues with the next call"""
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActivityCount]: ...
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___AgentSummary]: ...
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision:
+        """counts and activities include all events up to it"""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        counts: _abc.Iterable[Global___ActivityCount] | None = ...,
+        agents: _abc.Iterable[Global___AgentSummary] | None = ...,
+        next_after: _builtins.str = ...,
+        revision: _common_pb2.Revision | None = ...,
+        is_complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "counts", b"counts", "header", b"header", "is_complete", b"is_complete", "next_after", b"next_after", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOverviewResponse: _TypeAlias = GetOverviewResponse  # noqa: Y015
+
+@_typing.final
+class GetTimelineRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    FIRST_SEQ_FIELD_NUMBER: _builtins.int
+    LAST_SEQ_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    first_seq: _builtins.int
+    last_seq: _builtins.int
+    """absent: the head"""
+    samples: _builtins.int
+    """0 means 100; at most 1000"""
+    limit: _builtins.int
+    """of each other list; 0 means 100; at most 1000"""
+    @_builtins.property
+    def agent(self) -> _common_pb2.AgentRef: ...
+    @_builtins.property
+    def options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        agent: _common_pb2.AgentRef | None = ...,
+        options: _common_pb2.ReadOptions | None = ...,
+        first_seq: _builtins.int = ...,
+        last_seq: _builtins.int | None = ...,
+        samples: _builtins.int = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seq", b"_last_seq", "agent", b"agent", "last_seq", b"last_seq", "options", b"options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seq", b"_last_seq", "agent", b"agent", "first_seq", b"first_seq", "last_seq", b"last_seq", "limit", b"limit", "options", b"options", "samples", b"samples"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__last_seq: _TypeAlias = _typing.Literal["last_seq"]  # noqa: Y015
+    _WhichOneofArgType__last_seq: _TypeAlias = _typing.Literal["_last_seq", b"_last_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_seq) -> _WhichOneofReturnType__last_seq | None: ...
+
+Global___GetTimelineRequest: _TypeAlias = GetTimelineRequest  # noqa: Y015
+
+@_typing.final
+class TimelineSample(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    time_unix_ms: _builtins.int
+    actor: _builtins.str
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+        time_unix_ms: _builtins.int = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "seq", b"seq", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineSample: _TypeAlias = TimelineSample  # noqa: Y015
+
+@_typing.final
+class TimelineCheckpoint(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    name: _builtins.str
+    time_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+        name: _builtins.str = ...,
+        time_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "seq", b"seq", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineCheckpoint: _TypeAlias = TimelineCheckpoint  # noqa: Y015
+
+@_typing.final
+class TimelineTurn(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEGUN_SEQ_FIELD_NUMBER: _builtins.int
+    ENDED_SEQ_FIELD_NUMBER: _builtins.int
+    begun_seq: _builtins.int
+    ended_seq: _builtins.int
+    """0: open or abandoned"""
+    def __init__(
+        self,
+        *,
+        begun_seq: _builtins.int = ...,
+        ended_seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun_seq", b"begun_seq", "ended_seq", b"ended_seq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineTurn: _TypeAlias = TimelineTurn  # noqa: Y015
+
+@_typing.final
+class TimelineStep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    BEGUN_SEQ_FIELD_NUMBER: _builtins.int
+    ENDED_SEQ_FIELD_NUMBER: _builtins.int
+    BEGUN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ENDED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    attempt: _builtins.int
+    status: _step_pb2.StepStatus.ValueType
+    begun_seq: _builtins.int
+    ended_seq: _builtins.int
+    begun_unix_ms: _builtins.int
+    ended_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        status: _step_pb2.StepStatus.ValueType = ...,
+        begun_seq: _builtins.int = ...,
+        ended_seq: _builtins.int = ...,
+        begun_unix_ms: _builtins.int = ...,
+        ended_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "name", b"name", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineStep: _TypeAlias = TimelineStep  # noqa: Y015
+
+@_typing.final
+class TimelineLease(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    """the last mutation before the change"""
+    change: _lease_pb2.LeaseChange.ValueType
+    epoch: _builtins.int
+    holder: _builtins.str
+    time_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+        change: _lease_pb2.LeaseChange.ValueType = ...,
+        epoch: _builtins.int = ...,
+        holder: _builtins.str = ...,
+        time_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "epoch", b"epoch", "holder", b"holder", "seq", b"seq", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineLease: _TypeAlias = TimelineLease  # noqa: Y015
+
+@_typing.final
+class TimelineFork(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    BRANCH_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    branch: _builtins.str
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+        branch: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch", b"branch", "seq", b"seq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimelineFork: _TypeAlias = TimelineFork  # noqa: Y015
+
+@_typing.final
+class GetTimelineResponse(_message.Message):
+    """All lists are sorted by seq."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    FIRST_SEQ_FIELD_NUMBER: _builtins.int
+    LAST_SEQ_FIELD_NUMBER: _builtins.int
+    OLDEST_SEQ_FIELD_NUMBER: _builtins.int
+    HEAD_SEQ_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    TURNS_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    OPEN_STEPS_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    FORKS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    first_seq: _builtins.int
+    """the range, cut to the retained mutations"""
+    last_seq: _builtins.int
+    oldest_seq: _builtins.int
+    """the oldest retained mutation"""
+    head_seq: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineSample]: ...
+    @_builtins.property
+    def checkpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineCheckpoint]: ...
+    @_builtins.property
+    def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineTurn]: ...
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineStep]: ...
+    @_builtins.property
+    def open_steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineStep]:
+        """of the whole log"""
+
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineLease]: ...
+    @_builtins.property
+    def forks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimelineFork]: ...
+    @_builtins.property
+    def partial(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names of the lists, other than `samples`, that may lack items"""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        first_seq: _builtins.int = ...,
+        last_seq: _builtins.int = ...,
+        oldest_seq: _builtins.int = ...,
+        head_seq: _builtins.int = ...,
+        samples: _abc.Iterable[Global___TimelineSample] | None = ...,
+        checkpoints: _abc.Iterable[Global___TimelineCheckpoint] | None = ...,
+        turns: _abc.Iterable[Global___TimelineTurn] | None = ...,
+        steps: _abc.Iterable[Global___TimelineStep] | None = ...,
+        open_steps: _abc.Iterable[Global___TimelineStep] | None = ...,
+        leases: _abc.Iterable[Global___TimelineLease] | None = ...,
+        forks: _abc.Iterable[Global___TimelineFork] | None = ...,
+        partial: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoints", b"checkpoints", "first_seq", b"first_seq", "forks", b"forks", "head_seq", b"head_seq", "header", b"header", "last_seq", b"last_seq", "leases", b"leases", "oldest_seq", b"oldest_seq", "open_steps", b"open_steps", "partial", b"partial", "samples", b"samples", "steps", b"steps", "turns", b"turns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTimelineResponse: _TypeAlias = GetTimelineResponse  # noqa: Y015

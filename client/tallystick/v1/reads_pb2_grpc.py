@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ReadServiceStub(object):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the same
-    results can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
+    of the first three methods can be computed from `StateService`.
     """
 
     def __init__(self, channel):
@@ -51,11 +51,21 @@ class ReadServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_reads__pb2.FindCheckpointsRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_reads__pb2.FindCheckpointsResponse.FromString,
                 _registered_method=True)
+        self.GetOverview = channel.unary_unary(
+                '/tallystick.v1.ReadService/GetOverview',
+                request_serializer=tallystick_dot_v1_dot_reads__pb2.GetOverviewRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_reads__pb2.GetOverviewResponse.FromString,
+                _registered_method=True)
+        self.GetTimeline = channel.unary_unary(
+                '/tallystick.v1.ReadService/GetTimeline',
+                request_serializer=tallystick_dot_v1_dot_reads__pb2.GetTimelineRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_reads__pb2.GetTimelineResponse.FromString,
+                _registered_method=True)
 
 
 class ReadServiceServicer(object):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the same
-    results can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
+    of the first three methods can be computed from `StateService`.
     """
 
     def ReadStates(self, request, context):
@@ -80,6 +90,20 @@ class ReadServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetOverview(self, request, context):
+        """Counts agents by activity, and lists a page of them by name.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetTimeline(self, request, context):
+        """Summarizes a range of a log, in a response whose size does not depend on the range.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ReadServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -98,6 +122,16 @@ def add_ReadServiceServicer_to_server(servicer, server):
                     request_deserializer=tallystick_dot_v1_dot_reads__pb2.FindCheckpointsRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_reads__pb2.FindCheckpointsResponse.SerializeToString,
             ),
+            'GetOverview': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOverview,
+                    request_deserializer=tallystick_dot_v1_dot_reads__pb2.GetOverviewRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_reads__pb2.GetOverviewResponse.SerializeToString,
+            ),
+            'GetTimeline': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTimeline,
+                    request_deserializer=tallystick_dot_v1_dot_reads__pb2.GetTimelineRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_reads__pb2.GetTimelineResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'tallystick.v1.ReadService', rpc_method_handlers)
@@ -107,8 +141,8 @@ def add_ReadServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReadService(object):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the same
-    results can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
+    of the first three methods can be computed from `StateService`.
     """
 
     @staticmethod
@@ -182,6 +216,60 @@ class ReadService(object):
             '/tallystick.v1.ReadService/FindCheckpoints',
             tallystick_dot_v1_dot_reads__pb2.FindCheckpointsRequest.SerializeToString,
             tallystick_dot_v1_dot_reads__pb2.FindCheckpointsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOverview(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.ReadService/GetOverview',
+            tallystick_dot_v1_dot_reads__pb2.GetOverviewRequest.SerializeToString,
+            tallystick_dot_v1_dot_reads__pb2.GetOverviewResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTimeline(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.ReadService/GetTimeline',
+            tallystick_dot_v1_dot_reads__pb2.GetTimelineRequest.SerializeToString,
+            tallystick_dot_v1_dot_reads__pb2.GetTimelineResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReadServiceStub:
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the same
-    results can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
+    of the first three methods can be computed from `StateService`.
     """
 
     @_typing.overload
@@ -43,11 +43,15 @@ class ReadServiceStub:
     """Lists agents by name, with their newest states."""
     FindCheckpoints: _grpc.UnaryUnaryMultiCallable[_reads_pb2.FindCheckpointsRequest, _reads_pb2.FindCheckpointsResponse]
     """Lists the checkpoints of a log that match a filter."""
+    GetOverview: _grpc.UnaryUnaryMultiCallable[_reads_pb2.GetOverviewRequest, _reads_pb2.GetOverviewResponse]
+    """Counts agents by activity, and lists a page of them by name."""
+    GetTimeline: _grpc.UnaryUnaryMultiCallable[_reads_pb2.GetTimelineRequest, _reads_pb2.GetTimelineResponse]
+    """Summarizes a range of a log, in a response whose size does not depend on the range."""
 
 @_typing.type_check_only
 class ReadServiceAsyncStub(ReadServiceStub):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the same
-    results can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
+    of the first three methods can be computed from `StateService`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -59,10 +63,14 @@ class ReadServiceAsyncStub(ReadServiceStub):
     """Lists agents by name, with their newest states."""
     FindCheckpoints: _aio.UnaryUnaryMultiCallable[_reads_pb2.FindCheckpointsRequest, _reads_pb2.FindCheckpointsResponse]  # type: ignore[assignment]
     """Lists the checkpoints of a log that match a filter."""
+    GetOverview: _aio.UnaryUnaryMultiCallable[_reads_pb2.GetOverviewRequest, _reads_pb2.GetOverviewResponse]  # type: ignore[assignment]
+    """Counts agents by activity, and lists a page of them by name."""
+    GetTimeline: _aio.UnaryUnaryMultiCallable[_reads_pb2.GetTimelineRequest, _reads_pb2.GetTimelineResponse]  # type: ignore[assignment]
+    """Summarizes a range of a log, in a response whose size does not depend on the range."""
 
 class ReadServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the same
-    results can be computed from `StateService`.
+    """Reads of parts of states, of many states, and of selected checkpoints. Older nodes answer UNIMPLEMENTED; the results
+    of the first three methods can be computed from `StateService`.
     """
 
     @_abc_1.abstractmethod
@@ -90,5 +98,21 @@ class ReadServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_reads_pb2.FindCheckpointsResponse, _abc.Awaitable[_reads_pb2.FindCheckpointsResponse]]:
         """Lists the checkpoints of a log that match a filter."""
+
+    @_abc_1.abstractmethod
+    def GetOverview(
+        self,
+        request: _reads_pb2.GetOverviewRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_reads_pb2.GetOverviewResponse, _abc.Awaitable[_reads_pb2.GetOverviewResponse]]:
+        """Counts agents by activity, and lists a page of them by name."""
+
+    @_abc_1.abstractmethod
+    def GetTimeline(
+        self,
+        request: _reads_pb2.GetTimelineRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_reads_pb2.GetTimelineResponse, _abc.Awaitable[_reads_pb2.GetTimelineResponse]]:
+        """Summarizes a range of a log, in a response whose size does not depend on the range."""
 
 def add_ReadServiceServicer_to_server(servicer: ReadServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

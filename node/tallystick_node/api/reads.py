@@ -1,4 +1,4 @@
-"""Implements `tallystick.v1.ReadService`: parts of states, many states, and selected checkpoints."""
+"""Implements `tallystick.v1.ReadService`: parts of states, many states, selected checkpoints, and summaries."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from tallystick._rpc.selection import CheckpointFilter, Selection
 from tallystick.errors import TallystickError
 from tallystick.v1 import common_pb2, reads_pb2, reads_pb2_grpc, state_pb2
-from tallystick_node.api import calls, messages
+from tallystick_node.api import calls, messages, summaries
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, consistency_of, read_options
 from tallystick_node.api.revisions import has_reached, revisions_are_of
@@ -19,6 +19,7 @@ from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.checkpoint_search import Range, Search
 from tallystick_node.storage.state.points import At, AtCheckpoint, AtSeq, AtTime, Head
+from tallystick_node.storage.state.timelines import Span
 
 
 class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
@@ -97,6 +98,25 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
             checkpoints=self._checkpoints(found),
             rest=None if rest is None else reads_pb2.CheckpointRange(after=rest.after, before=rest.before),
         )
+
+    @calls.unary
+    async def GetOverview(  # noqa: N802
+        self, request: reads_pb2.GetOverviewRequest, context: Context
+    ) -> reads_pb2.GetOverviewResponse:
+        listing = summaries.listing(request)
+        await self._reads.ready(read_options(request.options, context))
+        overview = await self._reads.overviews.read(listing, partial(calls.permissions, context))
+        return summaries.overview_response(overview, self._headers.make())
+
+    @calls.unary
+    async def GetTimeline(  # noqa: N802
+        self, request: reads_pb2.GetTimelineRequest, context: Context
+    ) -> reads_pb2.GetTimelineResponse:
+        last_seq = request.last_seq if request.HasField("last_seq") else MAX_INTEGER
+        span = Span(min(request.first_seq, MAX_INTEGER), last_seq, request.samples, request.limit)
+        await self._reads.ready(read_options(request.options, context))
+        header = self._headers.make()  # of the moment at which the log's end is looked up
+        return summaries.timeline_response(await self._reads.timeline(messages.target(request.agent), span), header)
 
     async def _states(self, request: reads_pb2.ReadStatesRequest) -> reads_pb2.ReadStatesResponse:
         page_items("points", len(request.points))

@@ -15,7 +15,9 @@ from rich.text import Text
 
 import tallystick
 from tallystick import Compacted, DecidedMutation, MutationEvent
+from tallystick._model.overview import Activity
 from tallystick_node.cli import json_records
+from tallystick_node.cli.activities import list_by_activity
 from tallystick_node.cli.branches import branch_option, delete_branch, fork, fork_team, list_branches
 from tallystick_node.cli.causality import changed, compare
 from tallystick_node.cli.checkpoints import list_checkpoints, pin, unpin
@@ -58,13 +60,31 @@ def agent() -> None:
 @click.option("--limit", type=_LIMIT, default=1000, show_default=True, help="Maximum number of agents.")
 @click.option("--after", default="", metavar="AGENT", help="Only names that sort after this one.")
 @click.option("--states", is_flag=True, help="Show the newest states instead; --path and --last imply it.")
+@click.option(
+    "--state",
+    "activity",
+    type=click.Choice([each.value for each in Activity]),
+    help="Only agents that are working, waiting for a person, idle or stopped.",
+)
 @part_options
 @connection_options
 def list_agents(
-    connection: Connection, prefix: str, limit: int, after: str, states: bool, paths: Sequence[str], last: int | None
+    connection: Connection,
+    prefix: str,
+    limit: int,
+    after: str,
+    states: bool,
+    activity: str | None,
+    paths: Sequence[str],
+    last: int | None,
 ) -> None:
     """List agents; with --path, those that have it. With --json: JSON Lines."""
-    if states or paths or last is not None:
+    shows_states = states or paths or last is not None
+    if activity is not None:
+        if shows_states:
+            raise click.UsageError("--state cannot be combined with --states, --path or --last")
+        asyncio.run(list_by_activity(connection, Activity(activity), prefix, after, limit))
+    elif shows_states:
         asyncio.run(list_states(connection, prefix, after, limit, parts(paths, last)))
     else:
         asyncio.run(_list(connection, prefix, limit, after))

@@ -11,6 +11,11 @@ from tallystick_node.core import limits
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{limits.NAME_CHARS - 1}}}")
 
 
+def is_name(name: str) -> bool:
+    """Return whether `check_name` accepts a name."""
+    return _NAME.fullmatch(name) is not None
+
+
 def check_name(field: str, name: str) -> None:
     """Raise `Invalid` (`INVALID_NAME`) unless a name starts with a letter or digit and has only those and `._:/@-`."""
     if _NAME.fullmatch(name) is None:

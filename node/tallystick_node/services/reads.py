@@ -18,6 +18,7 @@ from tallystick_node.core import limits
 from tallystick_node.core.names import check_name
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.fields import check_target
+from tallystick_node.services.overviews import Overviews
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, VisibleLogs, unrestricted, visible_page
 from tallystick_node.storage import limits as storage_limits
@@ -26,6 +27,7 @@ from tallystick_node.storage.state.events import event_bytes
 from tallystick_node.storage.state.points import At, Head, StateRead
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.replays import StateReader, Wanted
+from tallystick_node.storage.state.timelines import Span, Timeline
 
 _ATTEMPTS: Final = 2
 """A state that was removed before it could be rebuilt is looked up again."""
@@ -97,6 +99,7 @@ class ReadService:
         self._access = access
         self._reads = reads
         self._visible = VisibleLogs(reads)
+        self.overviews = Overviews(access, reads)
 
     async def ready(self, read_from: ReadOptions) -> None:
         """Wait until this node can serve reads with these options.
@@ -176,6 +179,24 @@ class ReadService:
             check_name("name", before)
         search = search._replace(limit=page_items("limit", search.limit))
         return self._access.read_or_stop(lambda: self._reads.search_checkpoints(target, before, search))
+
+    async def timeline(self, target: Target, span: Span) -> Timeline:
+        """Return the summary of a range of a log. Other calls are served in between.
+
+        Raises:
+            NotFound: the agent or the branch does not exist.
+        """
+        check_target(target)
+        span = span._replace(samples=page_items("samples", span.samples), limit=page_items("limit", span.limit))
+        log = self._access.read_or_stop(partial(self._reads.log, target))
+        timeline, work = self._access.read_or_stop(partial(self._reads.timelines.begin, log, span))
+
+        async def fill() -> Timeline:
+            for _ in work:
+                await asyncio.sleep(0)
+            return timeline
+
+        return await self._access.looked_up_in_time(fill)
 
     async def _newest(self, reader: StateReader, target: Target, selection: Selection) -> Selected | None:
         """Return an agent's newest state, or None if it has none of the paths or was deleted meanwhile."""

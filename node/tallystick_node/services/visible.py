@@ -108,6 +108,12 @@ def agents(rights: Rights, namespace: str) -> Narrow:
     return narrow
 
 
+def agent_ranges(rights: Rights, namespace: str) -> Sequence[NameRange]:
+    """Return the names of the agents that the caller may read now, as sorted, disjoint ranges."""
+    granted = rights()
+    return (NameRange(),) if granted is None else _agent_ranges(granted.in_namespace(Right.READ, namespace).agents)
+
+
 class VisibleLogs:
     """Finds the logs that a caller may read, those of questions included. Its functions query the database."""
 

@@ -68,3 +68,28 @@ GAP_ACTIVE_BRANCHES: Final = 200
 
 GAP_DELETIONS: Final = 100_000
 """Deletions of agents and branches that are searched for the same purpose."""
+
+OVERVIEW_NAMESPACES: Final = 256
+"""Namespaces for which a node keeps the names of all agents in memory, by activity, after an overview: about 80 bytes
+each. The one used longest ago is dropped first."""
+
+OVERVIEW_BATCH_AGENTS: Final = 500
+"""Agents that an overview looks at before the node serves other calls."""
+
+OVERVIEW_BATCH_EVENTS: Final = 1000
+"""Events that an overview reads at a time, to find the agents that have changed since the last one."""
+
+OVERVIEW_BATCHES: Final = 600
+"""Such batches in one call. If more are needed, the result is marked as incomplete, and the next call continues."""
+
+OVERVIEW_GAP_EVENTS: Final = 200_000
+"""With more events since the last overview, all agents are looked at again instead."""
+
+SCAN_BATCH_ROWS: Final = 4000
+"""Steps or events that an overview or a timeline searches before the node serves other calls."""
+
+TIMELINE_STEPS: Final = 1_000_000
+"""Attempts at steps that one timeline searches. With more, its lists of steps are marked as partial."""
+
+TIMELINE_EVENTS: Final = 100_000
+"""Events of all agents that one timeline searches for changes of a lease, from the end of its range backwards."""

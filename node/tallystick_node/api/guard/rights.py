@@ -211,7 +211,14 @@ RIGHTS: Final[Mapping[str, Row]] = {
         ListNamespaces=identity_only,
         DeleteAgent=_agent(DELETE),
     ),
-    **_rows("ReadService", ReadStates=_agent(READ), ListStates=_any(READ), FindCheckpoints=_agent(READ)),
+    **_rows(
+        "ReadService",
+        ReadStates=_agent(READ),
+        ListStates=_any(READ),
+        FindCheckpoints=_agent(READ),
+        GetOverview=_any(READ),
+        GetTimeline=_agent(READ),
+    ),
     **_rows(
         "StepService",
         BeginStep=_agent(WRITE),

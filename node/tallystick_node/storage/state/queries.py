@@ -26,6 +26,7 @@ from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page, take_page
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
+from tallystick_node.storage.state.activities import ActivityQueries
 from tallystick_node.storage.state.ancestry import (
     AncestrySegment,
     ancestry,
@@ -56,6 +57,7 @@ from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.schemas import SchemaQueries
 from tallystick_node.storage.state.steps import StepQueries
 from tallystick_node.storage.state.tables import SqlTables
+from tallystick_node.storage.state.timelines import TimelineQueries
 
 __all__ = ["At", "AtCheckpoint", "AtLastTurn", "AtSeq", "AtTime", "Branch", "Head", "StateQueries", "StateRead"]
 
@@ -98,6 +100,8 @@ class StateQueries:
         log_lists: queries of many logs.
         registry: queries of schemas.
         replays: reads of many states of a log.
+        activities: queries for overviews.
+        timelines: summaries of ranges of logs.
     """
 
     def __init__(self, sql: SqliteConnection, tables: SqlTables, past_states: PastStates) -> None:
@@ -119,6 +123,8 @@ class StateQueries:
         self.log_lists = LogQueries(sql)
         self.registry = SchemaQueries(sql, tables, tables.schemas)
         self.replays = Replays(sql, tables, past_states)
+        self.activities = ActivityQueries(sql)
+        self.timelines = TimelineQueries(sql, self.leases)
 
     def drop_states(self) -> None:
         """Drop the cached states of earlier points."""

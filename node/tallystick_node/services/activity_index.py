@@ -1,0 +1,219 @@
+"""The agents of one namespace by activity, in memory. `tallystick.Activity` and `StopReason` define the activities.
+
+Reads keep it up to date, so writes cost nothing more: the first looks at all agents, later ones at those with events
+since. The work is done in batches, with writes in between. An agent that changes after it was looked at has an event
+after `position`, and so is looked at again.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Generator, Iterator
+from typing import Final
+
+from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.overview import Activity, StopReason
+from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, questions_prefix
+from tallystick_node.core import runs
+from tallystick_node.core.json_values import load_json
+from tallystick_node.core.names import is_name
+from tallystick_node.core.steps import StepStatus
+from tallystick_node.core.types import MAIN, LogRecord
+from tallystick_node.encoding.mutations import decode_mutation
+from tallystick_node.storage import limits
+from tallystick_node.storage.pages import NameRange
+from tallystick_node.storage.state.activities import LONG_LOG, EndedLease
+from tallystick_node.storage.state.queries import Head, StateQueries
+
+_STEPS_OF_RUNS: Final = (runs.PREFIX, "once::")
+_BY_STATUS: Final = {
+    str(StepStatus.BEGUN.value): StopReason.UNKNOWN_OUTCOME,
+    str(StepStatus.FAILED.value): StopReason.STEP_FAILED,
+}
+_SMALL_BATCHES: Final = 4
+"""Agents with leases, questions or changes take about this many times longer to look at."""
+
+
+class ActivityIndex:
+    """The agents of a namespace by activity. Call `advance` until `has_reached` the wanted position.
+
+    Attributes:
+        position: all events up to this global position are included, once all agents were looked at.
+        names: sorted, for each activity.
+        holders, questions, stop_reasons: by agent, of those that have one.
+    """
+
+    def __init__(self, reads: StateQueries, namespace: str) -> None:
+        self._reads = reads
+        self._queries = reads.activities
+        self._namespace = namespace
+        self.position = reads.position
+        self.names: dict[Activity, list[str]] = {activity: [] for activity in Activity}
+        self.holders: dict[str, str] = {}
+        self.questions = Counter[str]()
+        self.stop_reasons: dict[str, StopReason] = {}
+        self._activities: dict[str, Activity] = {}
+        """Of the agents that are not idle."""
+        self._askers: dict[str, str] = {}
+        """Agents by the names of their open questions."""
+        self._pauses: set[str] = set()
+        """Name prefixes of the pauses that are asked for."""
+        self._pause_prefixes: dict[str, list[str]] = {}
+        """By agent, the prefixes that pauses of its held leases would have. `_pausable` is the reverse."""
+        self._pausable: dict[str, str] = {}
+        self._has_all = False
+        self._work = self._batches()
+
+    def has_reached(self, position: int) -> bool:
+        """Return whether all agents are included, with their events up to a global position."""
+        return self._has_all and self.position >= position
+
+    def advance(self) -> None:
+        """Do one batch of work. After an exception, the index must be dropped."""
+        next(self._work)
+
+    def activity(self, name: str) -> Activity:
+        """Return the activity of an agent in `names`."""
+        return self._activities.get(name, Activity.IDLE)
+
+    def _batches(self) -> Iterator[None]:
+        yield from self._look_at_all()
+        self._has_all = True
+        while True:
+            yield
+            upto = min(self._reads.position, self.position + limits.OVERVIEW_BATCH_EVENTS)
+            yield from self._look_at(self._queries.changed(self._namespace, self.position, upto))
+            self.position = upto
+
+    def _look_at_all(self) -> Iterator[None]:
+        size, rest = limits.OVERVIEW_BATCH_AGENTS, NameRange()
+        while found := self._queries.agents_in(self._namespace, rest, size):
+            for name, ended in found.items():
+                if not name.startswith(OWNED) and name not in self._activities:
+                    self._place(name, None if ended is None else (yield from self._stop_reason(ended)), has_log=True)
+            yield from self._look_at([name for name in found if name.startswith(QUESTIONS)])
+            rest = rest.cut(first=NameRange.of_name(next(reversed(found))).end)
+            yield
+        after = ""
+        while names := self._queries.holding_names(self._namespace, after, size):
+            yield from self._look_at(names)
+            after = names[-1]
+            yield
+
+    def _look_at(self, names: Collection[str]) -> Iterator[None]:
+        """Update these names, and the agents that the questions and pauses among them belong to."""
+        ordered, size = sorted(names), max(1, limits.OVERVIEW_BATCH_AGENTS // _SMALL_BATCHES)
+        for start in range(0, len(ordered), size):
+            if start:
+                yield
+            batch = ordered[start : start + size]
+            agents = {name for name in batch if not name.startswith(OWNED)}
+            agents |= self._update_questions([name for name in batch if name.startswith(QUESTIONS)])
+            agents |= self._update_pauses([name for name in batch if name.startswith(PAUSES)])
+            self._update_holders(agents)
+            found = self._queries.agents(self._namespace, agents)
+            for name in sorted(agents):
+                ended = found.get(name)
+                reason = None if ended is None else (yield from self._stop_reason(ended))
+                self._place(name, reason, has_log=name in found)
+
+    def _update_questions(self, names: list[str]) -> set[str]:
+        """Return the agents that these questions belong or belonged to."""
+        logs, agents = self._queries.logs(self._namespace, names), set[str]()
+        for name in names:
+            if before := self._askers.pop(name, ""):
+                self.questions[before] -= 1
+                if not self.questions[before]:
+                    del self.questions[before]
+            if asker := self._asker(logs.get(name)):
+                self._askers[name] = asker
+                self.questions[asker] += 1
+            agents |= {before, asker}
+        return agents - {""}
+
+    def _asker(self, log: LogRecord | None) -> str:
+        """Return the agent that asks the question in a log; "" if it is none, or if a second mutation answers it."""
+        if log is None or log.seq != 1:
+            return ""
+        match self._question(log):
+            # The digest in the name is what the access rules checked.
+            case {"agent": str(agent)} if questions_prefix(agent) == owned_prefix(log.target.agent):
+                return agent if is_name(agent) and not agent.startswith(OWNED) else ""
+            case _:
+                return ""
+
+    def _question(self, log: LogRecord) -> object:
+        first = self._queries.first_mutation(log)
+        if first is None:  # retention has left only the state
+            state = load_json(self._reads.read_state(log.target, Head()).state)
+            return state.get("question") if isinstance(state, dict) else None
+        operations = decode_mutation(first.raw).operations
+        return load_json(operations[0].value) if operations and operations[0].value else None
+
+    def _update_pauses(self, names: list[str]) -> set[str]:
+        """Return the agents with a held lease that these pauses belong to."""
+        asked = [name for name in names if name == f"{owned_prefix(name)}asked"]
+        prefixes = set(map(owned_prefix, asked))
+        self._pauses -= prefixes
+        self._pauses |= {owned_prefix(each.target.agent) for each in self._queries.held_leases(self._namespace, asked)}
+        return {self._pausable[prefix] for prefix in prefixes if prefix in self._pausable}
+
+    def _update_holders(self, agents: set[str]) -> None:
+        for name in agents:
+            self.holders.pop(name, None)
+            for prefix in self._pause_prefixes.pop(name, ()):
+                self._pausable.pop(prefix, None)
+        for lease in self._queries.held_leases(self._namespace, agents):
+            _, name, branch = lease.target
+            if branch == MAIN or name not in self.holders:
+                self.holders[name] = lease.holder
+            prefix = pauses_prefix(name, branch)
+            self._pause_prefixes.setdefault(name, []).append(prefix)
+            self._pausable[prefix] = name
+
+    def _stop_reason(self, ended: EndedLease) -> Generator[None, None, StopReason | None]:
+        step = ended.newest_step or ""
+        if step == LONG_LOG:
+            step = (yield from self._queries.newest_step(ended.log)) or ""
+        status, name = step[:1], step[1:]
+        if status in _BY_STATUS:
+            return _BY_STATUS[status]
+        if ended.has_expired:
+            return StopReason.LEASE_EXPIRED
+        is_end = name.endswith(".ended") and name.startswith(runs.PREFIX)
+        return StopReason.RUN_UNFINISHED if not is_end and name.startswith(_STEPS_OF_RUNS) else None
+
+    def _place(self, name: str, reason: StopReason | None, *, has_log: bool) -> None:
+        """Move an agent to the list of its activity, or remove it if nothing is left of it."""
+        if name in self.questions:
+            activity, reason = Activity.WAITING, None
+        elif name in self.holders:
+            is_paused = not self._pauses.isdisjoint(self._pause_prefixes[name])
+            activity, reason = (Activity.STOPPED, StopReason.PAUSED) if is_paused else (Activity.WORKING, None)
+        else:
+            activity = Activity.IDLE if reason is None else Activity.STOPPED
+        before = self._activities.pop(name, Activity.IDLE)
+        self.stop_reasons.pop(name, None)
+        is_left = has_log or activity is not Activity.IDLE
+        if before is not activity or not is_left:
+            _remove(self.names[before], name)
+        if is_left:
+            _add(self.names[activity], name)
+        if activity is not Activity.IDLE:
+            self._activities[name] = activity
+        if reason is not None:
+            self.stop_reasons[name] = reason
+
+
+def _add(names: list[str], name: str) -> None:
+    if not names or names[-1] < name:
+        names.append(name)
+    elif names[at := bisect_left(names, name)] != name:
+        names.insert(at, name)
+
+
+def _remove(names: list[str], name: str) -> None:
+    at = bisect_left(names, name)
+    if at < len(names) and names[at] == name:
+        del names[at]

@@ -1,0 +1,139 @@
+"""Queries for overviews: the leases, questions and newest steps of many agents, and the agents that have changed.
+
+Each query reads a limited number of rows. Checksums are verified only of the rows whose content is returned to clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator, Iterator
+from typing import Final, NamedTuple
+
+import orjson
+
+from tallystick_node.core.leases import LeaseRecord
+from tallystick_node.core.logs import MutationEvent
+from tallystick_node.core.types import LogRecord
+from tallystick_node.storage import limits
+from tallystick_node.storage.pages import AFTER_ANY_NAME, NameRange
+from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.state.ancestry import own_mutation
+from tallystick_node.storage.state.rows.leases import LEASE_SELECT, lease_of
+from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+
+LONG_LOG: Final = "?"
+"""In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""
+
+_SHORT_LOG_MUTATIONS: Final = 128
+_NAMED: Final = "IN (SELECT value FROM json_each(?))"
+
+# A lease outlives its agent, so one that ended before a log's first mutation says nothing about that log.
+_LOGS: Final = f"""
+    SELECT l.agent, CASE WHEN e.change IS NOT NULL THEN l.number END,
+        CASE WHEN e.change = 3 THEN e.position > coalesce(
+            (SELECT position FROM events WHERE kind = 1 AND log = l.number AND seq = 1), 0) END,
+        CASE WHEN e.change IS NULL THEN NULL WHEN l.seq > {_SHORT_LOG_MUTATIONS} THEN '{LONG_LOG}' ELSE
+            (SELECT status || name FROM (SELECT status, name, max(begun_seq) FROM steps WHERE log = l.number)) END
+    FROM logs AS l LEFT JOIN leases AS e
+        ON e.namespace = l.namespace AND e.agent = l.agent AND e.branch = 'main' AND e.change IN (2, 3)
+    WHERE l.namespace = ? AND l.branch = 'main' AND l.agent"""  # noqa: S608
+
+_CHANGED: Final = """
+    SELECT l.agent FROM (SELECT DISTINCT log FROM events WHERE position > ?2 AND position <= ?3) AS e
+        CROSS JOIN logs AS l ON l.number = e.log WHERE l.namespace = ?1
+    UNION SELECT agent FROM deletions WHERE position > ?2 AND position <= ?3 AND +namespace = ?1"""
+
+
+class EndedLease(NamedTuple):
+    """An agent whose lease of `main` has expired or was released, without its work being done.
+
+    Attributes:
+        log: number of its log.
+        newest_step: the digit of its status followed by its name; None if it has no step; or `LONG_LOG`.
+    """
+
+    log: int
+    has_expired: bool
+    newest_step: str | None
+
+
+class ActivityQueries:
+    """Queries for overviews, on the connection of the thread that applies entries."""
+
+    def __init__(self, sql: SqliteConnection) -> None:
+        self._sql = sql
+
+    def agents_in(self, namespace: str, names: NameRange, limit: int) -> dict[str, EndedLease | None]:
+        """Return the first agents of a range that have a log, by name."""
+        return self._agents(f"{_LOGS} >= ? AND l.agent < ? ORDER BY l.agent LIMIT ?", (namespace, *names, limit))
+
+    def agents(self, namespace: str, names: Collection[str]) -> dict[str, EndedLease | None]:
+        """Return those of these agents that have a log."""
+        return self._agents(f"{_LOGS} {_NAMED}", (namespace, _json(names)))
+
+    def _agents(self, query: str, values: tuple[str | int, ...]) -> dict[str, EndedLease | None]:
+        return {
+            name: None if log is None else EndedLease(log, bool(has_expired), step)
+            for name, log, has_expired, step in self._sql.rows(query, values)
+        }
+
+    def newest_step(self, log: int) -> Generator[None, None, str | None]:
+        """Return `EndedLease.newest_step` of a long log. Yields between batches."""
+        newest: tuple[int, str | None] = (0, None)
+        for after, last in step_batches(self._sql, log):
+            seq, step = self._sql.rows(
+                "SELECT max(begun_seq), status || name FROM steps WHERE log = ? AND name > ? AND name <= ?",
+                (log, after, last),
+            )[0]
+            if seq is not None and seq > newest[0]:
+                newest = seq, step
+            if last != AFTER_ANY_NAME:
+                yield
+        return newest[1]
+
+    def logs(self, namespace: str, names: Collection[str]) -> dict[str, LogRecord]:
+        """Return the `main` logs of those of these agents that have one."""
+        query = f"{LOG_SELECT} WHERE namespace = ? AND agent {_NAMED} AND branch = 'main'"
+        logs = [log_of(self._sql, row).record for row in self._sql.rows(query, (namespace, _json(names)))]
+        return {log.target.agent: log for log in logs}
+
+    def first_mutation(self, log: LogRecord) -> MutationEvent | None:
+        """Return the first mutation of a log, or None if it was removed."""
+        return own_mutation(self._sql, log, 1)
+
+    def holding_names(self, namespace: str, after: str, limit: int) -> list[str]:
+        """Return the first names after `after` for which a lease is held."""
+        rows = self._sql.rows(
+            "SELECT DISTINCT agent FROM leases INDEXED BY held_leases WHERE change = 1 AND namespace = ? AND agent > ?"
+            " ORDER BY agent LIMIT ?",
+            (namespace, after, limit),
+        )
+        return [name for (name,) in rows]
+
+    def held_leases(self, namespace: str, names: Collection[str]) -> list[LeaseRecord]:
+        """Return the leases that are held on the branches of these agents."""
+        query = f"{LEASE_SELECT} WHERE change = 1 AND namespace = ? AND agent {_NAMED}"
+        return [lease_of(self._sql, row) for row in self._sql.rows(query, (namespace, _json(names)))]
+
+    def changed(self, namespace: str, after: int, upto: int) -> set[str]:
+        """Return the names whose log or lease has an event after a global position, up to another."""
+        names = {name for (name,) in self._sql.rows(_CHANGED, (namespace, after, upto))}
+        query = "SELECT body FROM events WHERE position > ? AND position <= ? AND kind = 6"
+        leases = [orjson.loads(body) for (body,) in self._sql.rows(query, (after, upto))]
+        return names | {lease[2] for lease in leases if lease[1] == namespace}
+
+
+def step_batches(sql: SqliteConnection, log: int) -> Iterator[tuple[str, str]]:
+    """Divide the steps of a log, which have no index by seq, into batches: the names after one, up to another."""
+    after = ""
+    while after != AFTER_ANY_NAME:
+        row = sql.row(
+            "SELECT name FROM steps WHERE log = ? AND name > ? ORDER BY name LIMIT 1 OFFSET ?",
+            (log, after, limits.SCAN_BATCH_ROWS - 1),
+        )
+        last = AFTER_ANY_NAME if row is None else row[0]
+        yield after, last
+        after = last
+
+
+def _json(names: Collection[str]) -> str:
+    return orjson.dumps([*names]).decode()
