@@ -233,8 +233,9 @@ class SqliteStore:
     def _move_place(self, copy: sqlite3.Connection, path: Path) -> None:
         """Keep the spares and claims of a file that is converted, although its inode changes."""
         if copy.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchall():
-            move = "UPDATE meta SET value = ? WHERE name = 'place' AND value = ?"
-            copy.execute(move, (_file_identity(path), _file_identity(self.path)))
+            # A copied file loses its place here: the new file may get the inode that its original has just freed.
+            copy.execute("DELETE FROM meta WHERE name = 'place' AND value != ?", (_file_identity(self.path),))
+            copy.execute("UPDATE meta SET value = ? WHERE name = 'place'", (_file_identity(path),))
 
     def _lock(self) -> None:
         descriptor = os.open(f"{self.path}.lock", OPEN_OR_CREATE, 0o600)

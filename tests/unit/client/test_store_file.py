@@ -21,6 +21,8 @@ from tallystick import _sqlcipher, ops
 from tallystick._keys import new_key_text
 from tallystick._model.log import Mutation
 from tallystick._store_keys import NO_KEYS, StoreKeys, store_keys_of
+from tallystick._system import lock_file
+from tallystick.contexts import sqlite_store
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.errors import Conflict, Corrupt, Denied, Invalid, Overloaded, Reason
 from tallystick.outbox.storage import OutboxStorage
@@ -128,6 +130,17 @@ def test_an_outbox_that_another_program_has_open_is_not_converted(tmp_path):
     assert _sqlcipher.read_salt(tmp_path / "box") == _sqlcipher.PLAIN_START
 
 
+def test_the_copy_of_a_program_that_converts_the_file_is_left_alone(tmp_path):
+    path, _ = killed_outbox(tmp_path, NO_KEYS)
+    path.with_name("box.converting").write_bytes(b"half")
+    with path.with_name("box.lock").open("wb") as lock:
+        lock_file(lock.fileno())
+        before = contents(path.parent)
+        with pytest.raises(Conflict):
+            opened(path, StoreKeys(A))
+    assert contents(path.parent) == before
+
+
 def test_other_programs_are_kept_out_until_the_copy_replaces_the_file(tmp_path, monkeypatch):
     path, _ = killed_outbox(tmp_path, NO_KEYS)
     replace, seen = _sqlcipher.replace, []
@@ -172,14 +185,21 @@ def test_plain_stores_and_sqlite3_work_beside_an_encrypted_store(tmp_path):
     assert _sqlcipher.read_salt(tmp_path / "b") == _sqlcipher.PLAIN_START
 
 
-async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_path):
+async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_path, monkeypatch):
     store = SqliteStore(tmp_path / "plan", "owner")
     await store.open()
     await store.put_spares([7, 8])
     await store.claims_holder("first")
     await store.close()
     shutil.copy(tmp_path / "plan", tmp_path / "copy")
+    former = sqlite_store._file_identity(tmp_path / "plan")
+
+    def is_new(path):
+        return _sqlcipher.read_salt(path) != _sqlcipher.PLAIN_START
+
     for name, expected in (("plan", (2, "first")), ("copy", (0, "second"))):
+        if name == "copy":  # its converted file gets the former inode of the original
+            monkeypatch.setattr(sqlite_store, "_file_identity", lambda path: former if is_new(path) else "copy")
         store = SqliteStore(tmp_path / name, "owner", StoreKeys(A))
         await store.open()
         assert (await store.spares(), await store.claims_holder("second")) == expected
