@@ -65,7 +65,7 @@ def test_how_a_program_has_ended(mutations):
     async def scenario(cluster, client):
         names = ["done", "expired", "failed", "finished", "plain", "raised", "unknown"]
         for name in names:
-            await client.agent(name).append_many([tallystick.Mutation([ops.set("/n", 1)])] * mutations)
+            await client.agent(name).append_many([tallystick.Mutation(operations=(ops.set("/n", 1),))] * mutations)
         assert await seen(client) == dict.fromkeys(names, "idle")
         await client.agent("finished").run(finishes)
         await client.agent("raised").run(finishes)
@@ -225,6 +225,22 @@ def test_counting_in_batches_follows_the_changes_in_between(monkeypatch, gap_eve
             assert await seen(client) == expected | dict.fromkeys(asking, "waiting")
         for stack in leases.values():
             await stack.aclose()
+
+    run(scenario)
+
+
+def test_too_many_agents_are_counted_in_part(monkeypatch):
+    monkeypatch.setattr(f"{LIMITS}.OVERVIEW_AGENTS", 2)
+
+    async def scenario(cluster, client):
+        async with cluster.connect(namespace="other") as other:
+            for name in "ab":
+                await other.agent(name).append(ops.set("/n", 1))
+                await client.agent(name).append(ops.set("/n", 1))
+            assert await seen(other) == await seen(client) == await seen(other) == {"a": "idle", "b": "idle"}
+        await client.agent("c").append(ops.set("/n", 1))
+        overview = await client.overview()
+        assert (overview.counts["idle"], overview.is_complete) == (2, False)
 
     run(scenario)
 

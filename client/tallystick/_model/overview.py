@@ -19,7 +19,7 @@ class Activity(enum.StrEnum):
     WAITING = "waiting"
     """It has a question to a person that is not answered, whether its program runs or not."""
     IDLE = "idle"
-    """All others. That includes programs that write without a lease: nodes cannot tell whether these run."""
+    """All others. That includes programs that write without a lease: nodes do not know whether these run."""
     STOPPED = "stopped"
     """It is paused, or its program ended without finishing. See `StopReason`."""
 
@@ -78,7 +78,8 @@ class Overview:
         next_after: `after` of the next page; "" if this is the last one.
         revision: a watch after this revision misses no later change.
         is_complete: False if the node has not looked at all agents yet, which can take several calls in a namespace
-            of some 100,000 agents. Agents are missing or out of date then; call again.
+            of some 100,000 agents. Agents are missing or out of date then; call again. It stays False in a namespace
+            of more than 2,000,000 agents, of which only that many are counted.
     """
 
     counts: Mapping[Activity, int]

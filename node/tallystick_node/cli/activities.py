@@ -48,7 +48,9 @@ async def _read(
             after = page.next_after
             if not after or len(agents) == limit:
                 return agents, page.counts
-    raise tallystick.Unavailable("the node is still counting the agents; retry", reason=tallystick.Reason.BEHIND)
+    raise tallystick.Unavailable(
+        "the node has not counted all agents; retry, or list them without --state", reason=tallystick.Reason.BEHIND
+    )
 
 
 def _row(agent: AgentSummary) -> list[Text]:

@@ -7,7 +7,7 @@ after `position`, and so is looked at again.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Collection, Generator, Iterator
 from typing import Final
@@ -40,6 +40,7 @@ class ActivityIndex:
 
     Attributes:
         position: all events up to this global position are included, once all agents were looked at.
+        is_cut: agents or questions were left out, because there are too many.
         names: sorted, for each activity.
         holders, questions, stop_reasons: by agent, of those that have one.
     """
@@ -49,6 +50,7 @@ class ActivityIndex:
         self._queries = reads.activities
         self._namespace = namespace
         self.position = reads.position
+        self.is_cut = False
         self.names: dict[Activity, list[str]] = {activity: [] for activity in Activity}
         self.holders: dict[str, str] = {}
         self.questions = Counter[str]()
@@ -64,6 +66,9 @@ class ActivityIndex:
         self._pausable: dict[str, str] = {}
         self._has_all = False
         self._work = self._batches()
+
+    def __len__(self) -> int:
+        return sum(map(len, self.names.values()))
 
     def has_reached(self, position: int) -> bool:
         """Return whether all agents are included, with their events up to a global position."""
@@ -88,10 +93,16 @@ class ActivityIndex:
 
     def _look_at_all(self) -> Iterator[None]:
         size, rest = limits.OVERVIEW_BATCH_AGENTS, NameRange()
-        while found := self._queries.agents_in(self._namespace, rest, size):
+        while not self.is_cut and (found := self._queries.agents_in(self._namespace, rest, size)):
+            idle = []
             for name, ended in found.items():
-                if not name.startswith(OWNED) and name not in self._activities:
-                    self._place(name, None if ended is None else (yield from self._stop_reason(ended)), has_log=True)
+                if name.startswith(OWNED) or name in self._activities:  # an agent is looked at with its question
+                    continue
+                if ended is not None and (reason := (yield from self._stop_reason(ended))):
+                    self._place(name, reason, has_log=True)
+                else:
+                    idle.append(name)
+            self._add_idle(idle)
             yield from self._look_at([name for name in found if name.startswith(QUESTIONS)])
             rest = rest.cut(first=NameRange.of_name(next(reversed(found))).end)
             yield
@@ -100,6 +111,15 @@ class ActivityIndex:
             yield from self._look_at(names)
             after = names[-1]
             yield
+
+    def _add_idle(self, names: list[str]) -> None:
+        """Add sorted names. In the usual case that takes a fraction of the time of `_place`."""
+        idle = self.names[Activity.IDLE]
+        if names and (not idle or idle[-1] < names[0]) and len(self) + len(names) <= limits.OVERVIEW_AGENTS:
+            idle += names
+            return
+        for name in names:
+            self._place(name, None, has_log=True)
 
     def _look_at(self, names: Collection[str]) -> Iterator[None]:
         """Update these names, and the agents that the questions and pauses among them belong to."""
@@ -126,7 +146,8 @@ class ActivityIndex:
                 self.questions[before] -= 1
                 if not self.questions[before]:
                     del self.questions[before]
-            if asker := self._asker(logs.get(name)):
+            asker = self._asker(logs.get(name))
+            if asker and self._has_room(len(self._askers)):
                 self._askers[name] = asker
                 self.questions[asker] += 1
             agents |= {before, asker}
@@ -196,21 +217,18 @@ class ActivityIndex:
         before = self._activities.pop(name, Activity.IDLE)
         self.stop_reasons.pop(name, None)
         is_left = has_log or activity is not Activity.IDLE
-        if before is not activity or not is_left:
-            _remove(self.names[before], name)
-        if is_left:
-            _add(self.names[activity], name)
+        _remove(self.names[before], name)
+        if not is_left or not self._has_room(len(self)):
+            return
+        insort(self.names[activity], name)
         if activity is not Activity.IDLE:
             self._activities[name] = activity
         if reason is not None:
             self.stop_reasons[name] = reason
 
-
-def _add(names: list[str], name: str) -> None:
-    if not names or names[-1] < name:
-        names.append(name)
-    elif names[at := bisect_left(names, name)] != name:
-        names.insert(at, name)
+    def _has_room(self, items: int) -> bool:
+        self.is_cut |= items >= limits.OVERVIEW_AGENTS
+        return items < limits.OVERVIEW_AGENTS
 
 
 def _remove(names: list[str], name: str) -> None:

@@ -75,7 +75,7 @@ class Overviews:
         names = _first_names(index, listing, ranges)
         agents = self._access.read_or_stop(partial(self._summaries, index, listing.namespace, names[: listing.limit]))
         next_after = agents[-1].name if len(names) > listing.limit else ""
-        return Overview(counts, agents, next_after, index.position, index.has_reached(position))
+        return Overview(counts, agents, next_after, index.position, index.has_reached(position) and not index.is_cut)
 
     def _index(self, namespace: str) -> ActivityIndex:
         index = self._indexes.get(namespace)
@@ -90,6 +90,9 @@ class Overviews:
         index = self._index(namespace)
         del self._indexes[namespace]  # it is not kept if the batch fails
         self._access.read_or_stop(index.advance)
+        others = sum(map(len, self._indexes.values()))
+        while self._indexes and others + len(index) > limits.OVERVIEW_AGENTS:
+            others -= len(self._indexes.popitem(last=False)[1])
         self._indexes[namespace] = index
 
     def _summaries(self, index: ActivityIndex, namespace: str, names: Sequence[str]) -> list[AgentSummary]:

@@ -73,6 +73,9 @@ OVERVIEW_NAMESPACES: Final = 256
 """Namespaces for which a node keeps the names of all agents in memory, by activity, after an overview: about 80 bytes
 each. The one used longest ago is dropped first."""
 
+OVERVIEW_AGENTS: Final = 2_000_000
+"""Agents of these namespaces together. The overview of a single namespace with more stays marked as incomplete."""
+
 OVERVIEW_BATCH_AGENTS: Final = 500
 """Agents that an overview looks at before the node serves other calls."""
 

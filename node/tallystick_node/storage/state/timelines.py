@@ -198,8 +198,13 @@ class _Reader:
 
     def _add_step(self, stretch: AncestrySegment, step: StepRecord) -> None:
         timeline = self._timeline
-        if not step.ended_seq and len(timeline.open_steps) <= self._limit and self._is_newest(stretch, step):
-            timeline.open_steps.append(step)
+        if not step.ended_seq:
+            depth = self._line.index(stretch)
+            if self._has_attempt(self._line[:depth], step.name, step.attempt):
+                return  # a branch that shares its beginning has ended it, and has a row of its own
+            has_room = len(timeline.open_steps) <= self._limit
+            if has_room and not self._has_attempt(self._line[: depth + 1], step.name, step.attempt + 1):
+                timeline.open_steps.append(step)
         overlaps = step.begun_seq <= self._last and max(step.begun_seq, step.ended_seq) >= self._first
         if overlaps and self._first <= self._last and _rank(step) < self._bound:
             insort(timeline.steps, step, key=_rank)
@@ -207,14 +212,9 @@ class _Reader:
                 timeline.partial.add("steps")
                 self._bound = _rank(timeline.steps.pop())
 
-    def _is_newest(self, stretch: AncestrySegment, step: StepRecord) -> bool:
-        """Return whether an attempt has no later one, and was not ended in a branch that shares its beginning."""
-        for log, last_seq, _ in self._line[: self._line.index(stretch) + 1]:
-            attempt = step.attempt + (log.number == stretch.log.number)
-            query = "SELECT 1 FROM steps WHERE log = ? AND name = ? AND attempt >= ? AND begun_seq <= ? LIMIT 1"
-            if self._sql.row(query, (log.number, step.name, attempt, last_seq)) is not None:
-                return False
-        return True
+    def _has_attempt(self, line: list[AncestrySegment], name: str, attempt: int) -> bool:
+        query = "SELECT 1 FROM steps WHERE log = ? AND name = ? AND attempt = ? AND begun_seq <= ?"
+        return any(self._sql.row(query, (log.number, name, attempt, last_seq)) for log, last_seq, _ in line)
 
     def _position(self, seq: int) -> int:
         row = self._mutation("position", seq)
