@@ -34,6 +34,7 @@ class QuestionMethods:
         value: JSONLike,
         *,
         agent: str | None = None,
+        cause: str = "",
         timeout_s: float | None = None,
     ) -> None:
         """Answer an open question. Each is answered once.
@@ -46,13 +47,14 @@ class QuestionMethods:
             id: `Question.id`.
             value: `True` or `False`, or JSON that fits `Question.response_schema`.
             agent: the agent that asks; needed if several use this id.
+            cause: the reason for the answer, for the record.
 
         Raises:
             NotFound: there is no such question, or it has ended.
             Conflict: `QUESTION_ANSWERED`, it was already answered.
             Invalid: the answer does not fit the question.
         """
-        await self._questions.answer(id, value, agent, timeout_s)
+        await self._questions.answer(id, value, agent, timeout_s, cause)
 
     async def withdraw(self, id: str, *, agent: str) -> None:  # noqa: A002
         """End a question of an agent without an answer. A call that waits for it raises `NotFound`.

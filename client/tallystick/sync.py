@@ -678,7 +678,9 @@ class SyncClient:
         """
         return SyncIterator(self._portal, self._inner.questions(agent=agent, follow=follow, timeout_s=timeout_s))
 
-    def answer(self, id: str, value: JSONLike, *, agent: str | None = None, timeout_s: float | None = None) -> None:
+    def answer(
+        self, id: str, value: JSONLike, *, agent: str | None = None, cause: str = "", timeout_s: float | None = None
+    ) -> None:
         """Answer an open question. Each is answered once.
 
         Example:
@@ -689,13 +691,14 @@ class SyncClient:
             id: `Question.id`.
             value: `True` or `False`, or JSON that fits `Question.response_schema`.
             agent: the agent that asks; needed if several use this id.
+            cause: the reason for the answer, for the record.
 
         Raises:
             NotFound: there is no such question, or it has ended.
             Conflict: `QUESTION_ANSWERED`, it was already answered.
             Invalid: the answer does not fit the question.
         """
-        self._portal.run(self._inner.answer(id, value, agent=agent, timeout_s=timeout_s))
+        self._portal.run(self._inner.answer(id, value, agent=agent, cause=cause, timeout_s=timeout_s))
 
     def withdraw(self, id: str, *, agent: str) -> None:
         """End a question of an agent without an answer. A call that waits for it raises `NotFound`.

@@ -9,13 +9,13 @@ import base64
 import contextlib
 import hashlib
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import orjson
 
 from tallystick._model.json import JSON, dumps
 from tallystick._model.log import Checkpoint, DecidedMutation
-from tallystick.errors import Compacted, Corrupt
+from tallystick.errors import Compacted, Corrupt, TallystickError
 from tallystick.history.beginning import beginning
 from tallystick.history.export_format import (
     BASED_VERSION,
@@ -29,7 +29,10 @@ from tallystick.history.export_format import (
 from tallystick.history.hash_chain import Chain
 
 if TYPE_CHECKING:
+    from tallystick._client import Client
     from tallystick.agents.agent import Agent
+
+_STATUS_S: Final = 1.0
 
 
 async def export(
@@ -64,6 +67,15 @@ async def export(
     if chain.head != kept.hash:
         raise Corrupt(f"the hash of the log at seq {chain.seq} differs from the hash in the state")
     yield _line({"end": _end(chain, mutations, checkpoints, running.digest(), sign)})
+
+
+async def is_cluster_encrypted(client: Client) -> bool:
+    """Return whether a node says within a second that it encrypts its data, so that a plain export needs a warning."""
+    try:
+        answers = await client.statuses(timeout_s=_STATUS_S)
+    except TallystickError:
+        return False
+    return any(each.status is not None and each.status.encryption != "off" for each in answers)
 
 
 async def _base(agent: Agent, timeout_s: float | None) -> ExportedBase | None:

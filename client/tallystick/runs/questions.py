@@ -101,7 +101,9 @@ class Questions:
                 state, revision = await self._state(log, question_id)
         return state[_ANSWER]
 
-    async def answer(self, question_id: str, answer: JSONLike, agent: str | None, timeout_s: float | None) -> None:
+    async def answer(
+        self, question_id: str, answer: JSONLike, agent: str | None, timeout_s: float | None, cause: str = ""
+    ) -> None:
         """Answer an open question. See `Client.answer`."""
         names = [name async for name in self._names(agent, timeout_s) if _id_in(name) == question_id]
         if len(names) > 1:
@@ -116,7 +118,7 @@ class Questions:
         value = check_answer(question, answer)
         if not is_answered:
             with suppress(Conflict):
-                await log.append(ops.set(f"/{_ANSWER}", value), expected_seq=1, timeout_s=timeout_s)
+                await log.append(ops.set(f"/{_ANSWER}", value), cause=cause, expected_seq=1, timeout_s=timeout_s)
                 return
             await self._read(log, question_id)  # raises if it has ended meanwhile
         raise Conflict(

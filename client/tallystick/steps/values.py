@@ -22,6 +22,9 @@ ERROR_BYTES: Final = 16 * 1024
 
 _ERROR_TYPE_BYTES: Final = 200
 
+SETTLED: Final = "Settled"
+"""The type of the error of a step that a person ended as failed."""
+
 
 class StepStatus(enum.StrEnum):
     """State of the newest attempt at a step."""

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from tallystick.errors import TallystickError
-from tallystick.history.export import export
+from tallystick.history.export import export, is_cluster_encrypted
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
     from tallystick_node.storage.encryption.encrypted_file import Encryptor
 
 _REPORT_EVERY_BYTES = 1024 * 1024
-_STATUS_S = 1.0
 
 
 def _load_sign(key: Path) -> Sign:
@@ -127,8 +125,6 @@ async def _export(
 
 
 async def _warn_if_encrypted(client: Client, file: Path) -> None:
-    with suppress(TallystickError):  # the export is complete
-        answers = await client.statuses(timeout_s=_STATUS_S)
-        if any(each.status is not None and each.status.encryption != "off" for each in answers):
-            warning = f"The cluster is encrypted, but {file} is not: --recovery-key or --encryption-key encrypts it."
-            click.echo(printable(warning), err=True)
+    if await is_cluster_encrypted(client):
+        warning = f"The cluster is encrypted, but {file} is not: --recovery-key or --encryption-key encrypts it."
+        click.echo(printable(warning), err=True)

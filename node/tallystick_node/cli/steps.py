@@ -9,7 +9,7 @@ import click
 from rich.text import Text
 
 from tallystick import Step, StepStatus
-from tallystick.steps import StepError
+from tallystick.steps.values import SETTLED, StepError
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
@@ -93,7 +93,7 @@ async def _end(
         if failed is None:
             done = await steps.complete(step, attempt, read_value(result or "")[0])
         else:
-            done = await steps.fail(step, attempt, StepError("Settled", failed))
+            done = await steps.fail(step, attempt, StepError(SETTLED, failed))
     if connection.as_json:
         write_json(json_records.step(done))
     else:
