@@ -33,3 +33,21 @@ VALUE_ROWS: Final = 1000
 
 DIFFERENCE_ROWS: Final = 100
 """Changes shown of a difference."""
+
+PAUSES: Final = 32
+"""Agents that one console keeps paused at once."""
+
+PAUSE_WAIT_S: Final = 30.0
+"""Time for an agent to finish its step when a pause is asked for."""
+
+EDITOR_BYTES: Final = 200_000
+"""Size of the text in an editor. Of a larger state, a part is edited."""
+
+CHOICES: Final = 20
+"""Choices of a question that are offered as a list. More are answered as JSON."""
+
+CONFLICT_ROWS: Final = 20
+"""Conflicts shown of an edit."""
+
+DOWNLOAD_WAIT_S: Final = 30.0
+"""Time for the browser to begin the download of an export."""

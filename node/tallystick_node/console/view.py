@@ -44,6 +44,7 @@ class View:
 
     Attributes:
         client: the client of `namespace`. Other tabs share it: don't close it.
+        clients: for work that outlasts the page, which acquires the client for itself.
         query: the parameters of the address, such as `name`. A person may have typed anything there.
         read_only: whether the page must offer no write.
         actor: the author of writes.
@@ -55,6 +56,7 @@ class View:
         self.read_only, self.actor = settings.read_only, settings.actor
         self.query = dict(arguments.query_parameters)
         self.namespace = self.query.get("namespace") or settings.namespace
+        self.clients = clients
         self.client = clients.acquire(self.namespace)
         self._arguments = arguments
         self._tasks: set[asyncio.Task[Any]] = set()

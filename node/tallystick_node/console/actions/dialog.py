@@ -1,0 +1,188 @@
+"""The dialog of an action. An action is a coroutine that draws into it, and ends when it is closed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from typing import Final, TypeVar
+
+from nicegui import app, ui
+
+from tallystick import Agent, Reason, TallystickError, Undecided
+from tallystick_node.console import formats, limits
+from tallystick_node.console.actions.pauses import Pauses
+from tallystick_node.console.actions.refusal import NotSent
+from tallystick_node.console.view import View
+from tallystick_node.console.widgets.notice import Notice
+from tallystick_node.console.widgets.text import heading, muted
+
+T = TypeVar("T")
+
+PAUSES: Final = Pauses()
+app.on_shutdown(PAUSES.close)
+
+_SINGLE_CLICK: Final = "(event) => { if (!(event.detail > 1)) emit() }"
+"""The second click of a double click could hit a button that the first one has just brought up."""
+
+_UNDECIDED: Final = "The nodes did not confirm this, so it may have happened. Send it again: it happens at most once."
+_busy_views: Final[weakref.WeakSet[View]] = weakref.WeakSet()
+
+
+def name_of(agent: Agent) -> str:
+    """Return an agent's name for a sentence, with its branch."""
+    return formats.line(agent.name if agent.branch == "main" else f"{agent.name} (branch {agent.branch})")
+
+
+def open_dialog(view: View, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
+    """Run an action in a new dialog, unless the page has one. The action returns a sentence on what it did."""
+    if view in _busy_views:
+        return
+    _busy_views.add(view)
+    with view.root:  # the row of the button may be drawn again meanwhile
+        holder = ui.element().classes("hidden")
+    with holder:
+        view.spawn(ActionDialog(view, holder).run(action))
+
+
+class ActionDialog:
+    """A heading, `body`, a place for errors, and buttons."""
+
+    def __init__(self, view: View, holder: ui.element) -> None:
+        self.view = view
+        self._paused: list[Agent] = []
+        self._inputs: list[ui.textarea | ui.input | ui.radio] = []
+        self._task: asyncio.Task[object] | None = None
+        with ui.dialog().props("no-backdrop-dismiss") as self._dialog, ui.card() as self._card:
+            self._card.classes("ts-dialog ts-action").props("tabindex=-1")
+            self._heading = heading("").classes("ts-text")
+            self.body = ui.element().classes("ts-stack ts-action-body")
+            self.notice = Notice()
+            self._status = muted("").props("role=status")
+            with ui.element().classes("ts-row justify-end"):
+                self._cancel = ui.button("Cancel", on_click=self._dialog.close).props("flat")
+                self._buttons = ui.element().classes("ts-row")
+        self._status.visible = False
+        self._dialog.on_value_change(lambda event: event.value or self._stop())
+        self._dialog.on("hide", lambda: self._delete(holder))  # only then has the focus returned
+
+    async def run(self, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
+        """Show the dialog while the action runs, and end the pauses that it has taken."""
+        self._task = asyncio.current_task()
+        try:
+            with self.body:
+                self._dialog.open()
+                outcome = await action(self)
+            ui.notify(formats.line(outcome, limits.TEXT_CHARS), classes="ts-text")
+        except TallystickError as error:
+            self._release()
+            self._show(error)
+            await self.ask({})
+        finally:
+            self._task = None
+            self._release()
+            _busy_views.discard(self.view)
+            if not self._dialog.is_deleted:
+                self._dialog.close()
+
+    def title(self, question: str) -> None:
+        """Set the heading."""
+        self._heading.text = self._dialog.props["aria-label"] = formats.line(question, 2 * limits.LINE_CHARS)
+
+    def field(self, label: str, value: str = "", *, rows: int = 1, mono: bool = False) -> ui.input | ui.textarea:
+        """Draw a field for text."""
+        made = ui.input(label, value=value) if rows == 1 else ui.textarea(label, value=value).props(f"rows={rows}")
+        made.props("outlined dense stack-label autofocus spellcheck=false autocapitalize=off")
+        self._inputs.append(made.classes("ts-mono" if mono else ""))
+        return made
+
+    def options(self, label: str, choices: list[str], chosen: int | None = None) -> ui.radio:
+        """Draw choices. The value is the index of the chosen one."""
+        made = ui.radio(dict(enumerate(choices)), value=chosen).props("dense").classes("q-gutter-y-sm")
+        made.props["aria-label"] = label
+        self._inputs.append(made)
+        return made
+
+    async def ask(self, choices: Mapping[str, Callable[[], Awaitable[T]]]) -> T:
+        """Offer buttons, the main one last. Call the chosen function until it returns, and show its errors.
+
+        After `Undecided`, only the same can be sent again.
+        """
+        self._cancel.text = "Cancel" if choices else "Close"
+        while True:
+            label = await self._click(list(choices))
+            self.notice.clear()
+            try:
+                with self._working("Working…", may_close=False):
+                    return await choices[label]()
+            except Undecided:
+                choices = {"Send again": choices[label]}
+                self._cancel.text = "Close"
+                for each in self._inputs:
+                    each.enabled = False  # it then ignores what the browser sends
+                self.notice.show(_UNDECIDED)
+            except TallystickError as error:
+                self._show(error)
+
+    async def pause(self, agent: Agent) -> Agent:
+        """Pause an agent until the dialog closes, and return the object that can write."""
+        if agent not in self._paused:
+            self._paused.append(agent)
+        with self._working("Waiting for the agent to finish its step…", may_close=True):
+            return await PAUSES.acquire(self.view.clients, agent, self)
+
+    @contextlib.contextmanager
+    def _working(self, status: str, *, may_close: bool) -> Iterator[None]:
+        before = self._status.text, self._cancel.enabled
+        self.set_status(status, may_close=may_close)
+        try:
+            yield
+        finally:
+            self.set_status(before[0], may_close=before[1])
+
+    def set_status(self, status: str, *, may_close: bool) -> None:
+        """Say what is in progress. A write that is on its way cannot be cancelled, so the dialog then stays."""
+        if not self._dialog.is_deleted:
+            self._status.text, self._status.visible = status, bool(status)
+            self._cancel.enabled = may_close
+            self._dialog.props["persistent"] = not may_close
+
+    async def _click(self, labels: list[str]) -> str:
+        clicked: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+        def choose(label: str) -> None:
+            if not clicked.done():
+                clicked.set_result(label)
+
+        with self._buttons.clear():
+            buttons = [ui.button(label).props("" if label == labels[-1] else "outline") for label in labels]
+        for button in buttons:
+            button.on("click", partial(choose, button.text), js_handler=_SINGLE_CLICK)
+        label = await clicked
+        ui.run_javascript(f"getHtmlElement({self._card.id})?.focus()")  # a disabled button would lose it to the page
+        for button in buttons:
+            button.disable()
+        return label
+
+    def _show(self, error: TallystickError) -> None:
+        if isinstance(error, NotSent):
+            self.notice.show(error.message)
+        elif error.reason is Reason.LEASE_HELD:
+            self.notice.show(f"Nothing was sent: {error.message}. Try again later.")
+        else:
+            self.notice.show(error)
+
+    def _release(self) -> None:
+        while self._paused:
+            PAUSES.release(self._paused.pop(), self)
+
+    def _delete(self, holder: ui.element) -> None:
+        for each in (self._dialog, holder):
+            if not each.is_deleted:
+                each.delete()
+
+    def _stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
