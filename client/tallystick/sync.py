@@ -1759,6 +1759,7 @@ class SyncAgent:
         self,
         *,
         after_seq: int = 0,
+        limit: int | None = None,
         raw: bool = False,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
@@ -1768,6 +1769,7 @@ class SyncAgent:
         `after_seq=0` begins with the oldest mutation that retention has kept; see `tallystick.history.beginning`.
 
         Args:
+            limit: at most this many; no more are fetched.
             raw: include the hashed bytes, to verify the hash chain (`tallystick.history.Chain`).
             timeout_s: limits the fetch of each page.
 
@@ -1776,7 +1778,8 @@ class SyncAgent:
             Compacted: retention has removed mutations after this seq; `metadata["oldest_seq"]` is the oldest one left.
         """
         return SyncIterator(
-            self._portal, self._inner.log(after_seq=after_seq, raw=raw, consistency=consistency, timeout_s=timeout_s)
+            self._portal,
+            self._inner.log(after_seq=after_seq, limit=limit, raw=raw, consistency=consistency, timeout_s=timeout_s),
         )
 
     def checkpoints(

@@ -133,3 +133,15 @@ def test_the_range_is_cut_to_the_retained_mutations():
         assert [each.seq for each in found.samples] == kept
 
     run(scenario)
+
+
+def test_the_mutations_of_a_range(monkeypatch):
+    monkeypatch.setattr("tallystick.agents.log_reader.PAGE", 2)
+
+    async def scenario(_cluster, client):
+        agent = client.agent("a")
+        await rounds(agent, 1)
+        for limit, seqs in {0: [], 3: [2, 3, 4], 9: [2, 3, 4, 5]}.items():
+            assert [each.seq async for each in agent.log(after_seq=1, limit=limit)] == seqs
+
+    run(scenario)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Awaitable, Iterable
 from datetime import datetime
 from typing import Final
@@ -270,6 +271,7 @@ class LogReader:
         self,
         *,
         after_seq: int = 0,
+        limit: int | None = None,
         raw: bool = False,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
@@ -279,6 +281,7 @@ class LogReader:
         `after_seq=0` begins with the oldest mutation that retention has kept; see `tallystick.history.beginning`.
 
         Args:
+            limit: at most this many; no more are fetched.
             raw: include the hashed bytes, to verify the hash chain (`tallystick.history.Chain`).
             timeout_s: limits the fetch of each page.
 
@@ -286,7 +289,8 @@ class LogReader:
             NotFound: the agent does not exist.
             Compacted: retention has removed mutations after this seq; `metadata["oldest_seq"]` is the oldest one left.
         """
-        return self._log(after_seq, raw, consistency or self._consistency, timeout_s)
+        left = math.inf if limit is None else count("limit", limit)
+        return self._log(after_seq, left, raw, consistency or self._consistency, timeout_s)
 
     def checkpoints(
         self,
@@ -406,10 +410,11 @@ class LogReader:
         return Snapshot(state={}, seq=0, revision=convert.revision(answer.header.revision))
 
     async def _log(
-        self, after_seq: int, raw: bool, consistency: Consistency, timeout_s: float | None
+        self, after_seq: int, left: float, raw: bool, consistency: Consistency, timeout_s: float | None
     ) -> AsyncGenerator[DecidedMutation, None]:
-        request = state_pb2.ListMutationsRequest(agent=self._ref, after_seq=after_seq, raw=raw, limit=PAGE)
-        while True:
+        request = state_pb2.ListMutationsRequest(agent=self._ref, after_seq=after_seq, raw=raw)
+        while left:
+            request.limit = int(min(left, PAGE))
             request.options.CopyFrom(self._calls.session.read_options(consistency))
             page = await self._calls.read(
                 lambda node: node.state.ListMutations, request, consistency=consistency, timeout_s=timeout_s
@@ -419,7 +424,7 @@ class LogReader:
                 yield convert.decided_mutation(message)
             if not (page.more and page.mutations):
                 return
-            request.after_seq = page.mutations[-1].seq
+            request.after_seq, left = page.mutations[-1].seq, left - len(page.mutations)
 
     async def _checkpoints(self, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[Checkpoint, None]:
         request = state_pb2.ListCheckpointsRequest(agent=self._ref, limit=PAGE)
