@@ -208,6 +208,15 @@ async def test_a_shell_shows_and_ends_leases(three: Cluster, tmp_path: Path) -> 
             assert [json.loads(line)["holder"] for line in shown.splitlines()] == [lease.holder]
             _, shown = await shell("agent", "list")
             assert f"held by {lease.holder}" in shown
+            with pytest.raises(TimeoutError):
+                await client.agent("asker").ask("?", id="q", timeout_s=0)
+            _, shown = await shell("agent", "list", "--state", "working")
+            assert shown.splitlines()[1].startswith("worker")
+            assert shown.splitlines()[-1] == "1 working, 1 waiting, 0 idle, 0 stopped"
+            _, shown = await shell("agent", "list", "--state", "waiting", "--json")
+            nothing = dict.fromkeys(("time", "holder", "stop_reason"))
+            assert json.loads(shown) == {"agent": "asker", "state": "waiting", "seq": 0, "questions": 1, **nothing}
+            assert (await shell("agent", "list", "--state", "idle", "--states"))[0] == 2
             code, shown = await shell("lease", "release", "worker", "--epoch", "2")
             assert code == 1
             assert "STALE_OWNER" in shown
