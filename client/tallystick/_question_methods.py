@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 from tallystick._model.json import JSONLike
-from tallystick.errors import NotFound, Reason
+from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.runs.question import Question
 from tallystick.runs.questions import Questions
 
@@ -16,7 +16,12 @@ class QuestionMethods:
     _questions: Questions
 
     def questions(
-        self, *, agent: str | None = None, follow: bool = False, timeout_s: float | None = None
+        self,
+        *,
+        agent: str | None = None,
+        follow: bool = False,
+        limit: int | None = None,
+        timeout_s: float | None = None,
     ) -> AsyncGenerator[Question, None]:
         """Yield the open questions of agents to people (`Agent.ask`), oldest first.
 
@@ -24,9 +29,15 @@ class QuestionMethods:
             agent: only those of this agent.
             follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
                 once more.
+            limit: read only the questions that were stored first, at most this many. Not with `follow`.
             timeout_s: limits each call to the nodes.
+
+        Raises:
+            Invalid: `limit` is below 1, or is given with `follow`.
         """
-        return self._questions.follow(agent, timeout_s) if follow else self._questions.open(agent, timeout_s)
+        if limit is not None and (follow or limit < 1):
+            raise Invalid("limit must be at least 1, and cannot be used with follow", metadata={"field": "limit"})
+        return self._questions.follow(agent, timeout_s) if follow else self._questions.open(agent, timeout_s, limit)
 
     async def answer(
         self,

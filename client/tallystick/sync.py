@@ -666,7 +666,12 @@ class SyncClient:
         )
 
     def questions(
-        self, *, agent: str | None = None, follow: bool = False, timeout_s: float | None = None
+        self,
+        *,
+        agent: str | None = None,
+        follow: bool = False,
+        limit: int | None = None,
+        timeout_s: float | None = None,
     ) -> SyncIterator[Question]:
         """Yield the open questions of agents to people (`Agent.ask`), oldest first.
 
@@ -674,9 +679,15 @@ class SyncClient:
             agent: only those of this agent.
             follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
                 once more.
+            limit: read only the questions that were stored first, at most this many. Not with `follow`.
             timeout_s: limits each call to the nodes.
+
+        Raises:
+            Invalid: `limit` is below 1, or is given with `follow`.
         """
-        return SyncIterator(self._portal, self._inner.questions(agent=agent, follow=follow, timeout_s=timeout_s))
+        return SyncIterator(
+            self._portal, self._inner.questions(agent=agent, follow=follow, limit=limit, timeout_s=timeout_s)
+        )
 
     def answer(
         self, id: str, value: JSONLike, *, agent: str | None = None, cause: str = "", timeout_s: float | None = None

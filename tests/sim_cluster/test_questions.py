@@ -342,3 +342,19 @@ def test_a_waiting_program_logs_the_command_that_answers(caplog: pytest.LogCaptu
         assert "Go?" not in caplog.text
 
     simulated(scenario)
+
+
+def test_a_limit_gives_the_oldest_open_questions() -> None:
+    async def scenario(client: Client) -> None:
+        for name in "edcba":
+            with pytest.raises(TimeoutError):
+                await client.agent(name).ask("May I?", id=f"of-{name}", timeout_s=0)
+            await asyncio.sleep(0.01)
+        await client.answer("of-e", value=True)
+        assert [question.agent async for question in client.questions(limit=2)] == ["d", "c"]
+        assert [question.agent async for question in client.questions(limit=9, agent="a")] == ["a"]
+        for wrong in ({"limit": 0}, {"limit": 1, "follow": True}):
+            with pytest.raises(Invalid, match="limit"):
+                client.questions(**wrong)
+
+    simulated(scenario)

@@ -8,6 +8,7 @@ answers one is refused. The log is deleted when its question ends.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import shlex
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
@@ -127,14 +128,17 @@ class Questions:
             metadata={"question": question_id},
         )
 
-    async def open(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[Question, None]:
-        """Yield the questions without an answer, oldest first."""
-        for question in await self._open(agent, timeout_s):
+    async def open(
+        self, agent: str | None, timeout_s: float | None, limit: int | None = None
+    ) -> AsyncGenerator[Question, None]:
+        """Yield the questions without an answer, oldest first; with `limit`, only those that were stored first."""
+        for question in await self._open(agent, timeout_s, limit):
             yield question
 
-    async def _open(self, agent: str | None, timeout_s: float | None) -> list[Question]:
+    async def _open(self, agent: str | None, timeout_s: float | None, limit: int | None = None) -> list[Question]:
         found = []
-        async for name in self._names(agent, timeout_s):
+        names = self._names(agent, timeout_s) if limit is None else self._oldest_names(agent, timeout_s, limit)
+        async for name in names:
             with suppress(NotFound):  # it has just ended
                 question, is_answered = await self._read(self._agent(name), _id_in(name))
                 if not is_answered:
@@ -180,6 +184,20 @@ class Questions:
             async for page in pages:
                 for info in page.agents:
                     yield owned(info.agent.agent, agent or info.agent.owner.agent)
+
+    async def _oldest_names(self, agent: str | None, timeout_s: float | None, limit: int) -> AsyncGenerator[str, None]:
+        """Yield the logs of the oldest open questions. The listing shows both: an open one has a single entry."""
+        oldest: list[tuple[int, str, str]] = []
+        listed = agent_pages(
+            self._calls, self._namespace, prefix_of_questions(agent), Consistency.LINEARIZABLE, timeout_s
+        )
+        async with aclosing(listed) as pages:
+            async for page in pages:
+                logs = (info for info in page.agents if info.seq == 1)
+                oldest += ((info.time_unix_ms, info.agent.agent, info.agent.owner.agent) for info in logs)
+                oldest = heapq.nsmallest(limit, oldest)
+        for _, name, owner in oldest:
+            yield owned(name, agent or owner)
 
     async def _read(self, log: Agent, question_id: str) -> tuple[Question, bool]:
         """Return a question, and whether it is answered."""
