@@ -177,7 +177,7 @@ class Reader:
                 await self.command(*words)
             case ["tallystick", name, *_] if name in RUN:
                 await self.command(sys.executable, "-m", "tallystick_node.cli", *words[1:])
-            case ["tallystick", ("serve" | "dev" | "compact-files" | "mcp") as name, *arguments]:
+            case ["tallystick", ("serve" | "dev" | "compact-files" | "mcp" | "console") as name, *arguments]:
                 cli_command(name).make_context(name, arguments)
             case ["tallystick", "member", ("list" | "transfer-leadership"), *_]:
                 await self.command(sys.executable, "-m", "tallystick_node.cli", *words[1:])

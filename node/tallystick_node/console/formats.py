@@ -106,5 +106,6 @@ def explain(error: TallystickError) -> str:
         return "The cluster has no leader. Check that more than half of its nodes run."
     message = line(error.message, limits.TEXT_CHARS).rstrip(".")
     if isinstance(error, Denied):
-        return f"Not allowed: {message}. {error.advice}"
+        has_advice = "tallystick access grant" in message  # ends with a command, so no full stop follows
+        return f"Not allowed: {message}" if has_advice else f"Not allowed: {message}. {error.advice}"
     return f"{message[:1].upper()}{message[1:]}. {error.advice}"

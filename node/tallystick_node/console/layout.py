@@ -17,8 +17,9 @@ from tallystick_node.console.widgets.notice import Notice
 def draw_layout(clients: Clients, settings: Settings) -> None:
     """Draw the content of a new tab."""
     theme.apply()
-    if len(Client.instances) > limits.TABS:
-        Notice().show(f"This console serves {limits.TABS} tabs at once. Close one, wait a minute, and reload.")
+    connected = sum(tab.has_socket_connection for tab in Client.instances.values())
+    if connected >= limits.TABS or len(Client.instances) > limits.PAGE_LOADS:
+        Notice().show(f"This console serves {limits.TABS} tabs at once. Close one, wait a moment, and reload.")
         return
     with ui.element("header").classes("ts-header"):
         trail = ui.element("nav").classes("ts-trail").props('aria-label="Location"')

@@ -7,6 +7,9 @@ from typing import Final
 TABS: Final = 32
 """Browser tabs that one console serves at once."""
 
+PAGE_LOADS: Final = 128
+"""The same, with tabs that were closed or reloaded: these are kept for up to a minute."""
+
 IDLE_CLIENTS: Final = 4
 """Namespaces whose connections stay open while no tab shows them."""
 
@@ -51,3 +54,33 @@ CONFLICT_ROWS: Final = 20
 
 DOWNLOAD_WAIT_S: Final = 30.0
 """Time for the browser to begin the download of an export."""
+
+SLOW_REFRESH_S: Final = 3.0
+"""Pause between two reads of the lists of namespaces and contexts."""
+
+LONGEST_PAUSE_S: Final = 10.0
+"""A live part whose read is slow pauses three times as long as the read took, but at most this long."""
+
+STATUS_TIMEOUT_S: Final = 3.0
+"""A node that is silent for this long is shown as unreachable."""
+
+AGENTS: Final = 25
+"""Agents in a page of the overview."""
+
+EARLIER_PAGES: Final = 1000
+"""Pages of agents that "Previous" goes back through; before them it goes to the first."""
+
+QUESTIONS: Final = 10
+"""Open questions in the overview: the oldest."""
+
+QUESTION_CHARS: Final = 500
+"""Characters shown of a question in the overview."""
+
+CONTEXTS: Final = 15
+"""Contexts in the overview; a search finds the others."""
+
+NAMESPACE_LINKS: Final = 8
+"""Other namespaces that are shown as links; more are a list to choose from."""
+
+NAMESPACES: Final = 500
+"""Namespaces in that list; the names of others can be typed."""

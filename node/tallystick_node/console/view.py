@@ -89,6 +89,10 @@ class View:
         """
         return Job(self, read, every_s, notice or Notice())
 
+    def href(self, path: str) -> str:
+        """Return an address of `paths.py` for the `href` of a template. `ui.link` needs no such step."""
+        return f"{self.root.client.request.scope['root_path']}{path}"
+
     def on_close(self, callback: Callable[[], object]) -> None:
         """Call a function when the page is left, or its tab closed."""
         self._on_close.append(callback)
@@ -149,7 +153,9 @@ class Job:
             self.notice.show("This part failed. The terminal of the console has the error. Reload to try again.")
             raise
         self.notice.clear()
-        return None if self._every_s is None else max(self._every_s, time.monotonic() - started)
+        if self._every_s is None:
+            return None
+        return max(self._every_s, min(3 * (time.monotonic() - started), limits.LONGEST_PAUSE_S))
 
 
 class _Root(ui.element):

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from tallystick_node.console import paths
+from nicegui import ui
+
+from tallystick_node.console.overview.agents import AgentsCard
+from tallystick_node.console.overview.contexts import ContextsCard
+from tallystick_node.console.overview.namespaces import draw_namespaces
+from tallystick_node.console.overview.nodes import draw_nodes
+from tallystick_node.console.overview.questions import QuestionsCard
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets.text import card, link, title
 
 
 def overview_page(view: View) -> None:
-    """Draw the overview of `view.namespace`."""
-    title(view.namespace)
-
-    async def read() -> None:
-        shown = 0
-        async for agent in view.client.agents():
-            link(agent.name, paths.agent_path(view.namespace, agent.name))
-            if (shown := shown + 1) == 50:
-                break
-
-    with card("Agents"):
-        view.keep(read)
+    """Draw the overview of `view.namespace`. Each part reads by itself, so one that is denied stops no other."""
+    draw_namespaces(view)
+    with ui.element().classes("ts-columns ts-overview"):
+        with ui.element().classes("ts-stack"):
+            QuestionsCard(view)
+            AgentsCard(view)
+        with ui.element().classes("ts-stack"):
+            ContextsCard(view)
+            draw_nodes(view)
