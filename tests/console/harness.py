@@ -50,13 +50,13 @@ def on_thread(function):
 class Console:
     """A running `tallystick console`, for `with`. `link` has the token; `origin` is `http://127.0.0.1:<port>`."""
 
-    def __init__(self, endpoints, *options, env=None, open_browser=False):
+    def __init__(self, endpoints, *options, env=None, open_browser=False, command=COMMAND):
         self._errors = tempfile.TemporaryFile("a+")  # noqa: SIM115
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith(("TALLYSTICK_", "PYTEST_"))
         }
         self.process = subprocess.Popen(
-            [*COMMAND, "-e", str(endpoints), *(() if open_browser else ("--no-open",)), *map(str, options)],
+            [*command, "-e", str(endpoints), *(() if open_browser else ("--no-open",)), *map(str, options)],
             stdout=subprocess.PIPE,
             stderr=self._errors,
             text=True,

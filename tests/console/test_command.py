@@ -1,6 +1,7 @@
 """`tallystick console`: its start, its end, and its messages."""
 
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,8 @@ from tallystick import ops
 from tests.console.harness import COMMAND, DEADLINE_S, Console, until
 
 WITHOUT_EXTRA = "import sys; sys.modules['nicegui'] = None; from tallystick_node.cli import main; main()"
+ONE_TAB = "from tallystick_node.console import limits; limits.TABS = 1; from tallystick_node.cli import main; main()"
+WITH_ONE_TAB = (sys.executable, "-c", ONE_TAB, "console")
 
 
 def failure(*command):
@@ -78,6 +81,19 @@ def test_a_second_console_opens_a_folder_in_the_same_browser_and_ends_cleanly(ta
             assert second.errors() == ""
             assert second.token not in second.process.stdout.read()  # after the line with the link
             assert not file.parent.exists()
-        with Console(tmp_path / "agents", "--port", second.port) as third:  # at once, on the same port
+            expect(page.get_by_text("Connection lost")).to_be_visible()
+        with Console(tmp_path / "agents", "--port", second.port, command=WITH_ONE_TAB) as third:  # the port is free
+            expect(page.get_by_text("Open the link that")).to_be_visible()  # the old tab and link are refused
             assert page.goto(second.link).status == 403
+            page.goto(third.link)
+            expect(page.get_by_role("link", name="in-folder")).to_be_visible()
+            assert "serves 1 tabs at once" in page.request.get(page.url).text()
             assert third.stop(signal.SIGTERM) == 0
+
+
+def test_without_nodes_it_says_so_and_goes_on():
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        with Console(f"127.0.0.1:{silent.getsockname()[1]}", "--timeout", 0.1) as console:
+            until(lambda: "tallystick dev" in console.errors())
+            assert console.stop() == 0

@@ -61,7 +61,7 @@ def test_filters_work_by_keyboard_and_back_returns_to_them(tab, demo):
 
 def test_it_follows_changes_and_keeps_the_focus(tab, client):
     page = tab.open(paths.overview_path(client.namespace))
-    expect(part(page, "Agents")).to_contain_text("This namespace has no agents.")
+    expect(page.get_by_text("This namespace has no agents.")).to_be_visible()
     client.agent("b").append(ops.set("/n", 1))
     ask(client, "b", "First?")
     first = part(page, "Open questions").get_by_role("link", name="b", exact=True)
@@ -75,7 +75,7 @@ def test_it_follows_changes_and_keeps_the_focus(tab, client):
     expect(first).to_be_focused()
     client.answer("q", value=True, agent="b")
     client.agent("a").delete()
-    expect(part(page, "Open questions")).to_contain_text("No agent waits for an answer.")
+    expect(page.get_by_text("No agent waits for an answer.")).to_be_visible()
     expect(names(page)).to_have_text(["b"])
 
 
@@ -106,7 +106,7 @@ def test_stored_text_and_the_address_are_shown_as_text(tab, client):
     client.agent(name).append(ops.set("/n", 1))
     ask(client, name, HOSTILE + "y" * 200_000)
     ask(client, name, {":key": "console.error('ran')", HOSTILE: [2**63 - 1, b"\x00"]}, "r")
-    with client.agent(name).lease(holder=HOSTILE):
+    with client.agent("b").lease(holder=HOSTILE):
         page = tab.open(paths.overview_path(client.namespace))
         expect(part(page, "Agents")).to_contain_text(HOSTILE_SHOWN)
         for shown in (
@@ -116,7 +116,7 @@ def test_stored_text_and_the_address_are_shown_as_text(tab, client):
         ):
             expect(part(page, "Open questions")).to_contain_text(shown)
         tab.screenshots("overview-odd")
-    names(page).click()
+    names(page).first.click()
     expect(page.get_by_role("heading", level=1)).to_contain_text(name)
     page.goto(tab.base + paths.overview_path(HOSTILE, state=HOSTILE, prefix=HOSTILE, after=HOSTILE))
     expect(page.get_by_role("heading", level=1)).to_have_text(HOSTILE_SHOWN)

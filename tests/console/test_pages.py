@@ -1,17 +1,33 @@
-"""The frame: links between pages, and the address."""
+"""The frame: links between pages, the focus, the colours, and the end of a page."""
 
 from playwright.sync_api import expect
 
 from tallystick_node.console import paths
+from tests.console.harness import until
 
 
-def test_links_back_and_reload_keep_the_place(tab, demo):
+def test_links_back_reload_and_the_choice_of_colours_keep_their_place(tab, demo):
     page = tab.open(paths.overview_path(demo))
-    page.get_by_role("link", name="planner", exact=True).click()
+    page.get_by_role("link", name="planner", exact=True).press("Enter")
     expect(page.get_by_role("heading", level=1)).to_contain_text("planner")
+    expect(page.locator(".ts-page")).to_be_focused()
+    page.get_by_label("Switch between light and dark").click()
     page.reload()
     expect(page.get_by_text("Launch the spring range").first).to_be_visible()
+    expect(page.locator("body.body--dark")).to_be_visible()
     assert page.title() == "planner · shop · Tallystick"
-    tab.screenshots("agent")
+    page.evaluate("localStorage.clear(); Quasar.Dark.set('auto')")
     page.go_back()
     expect(page.get_by_role("link", name="qa/links")).to_be_visible()
+
+
+def test_a_page_that_is_left_ends_its_tasks(tab, client):
+    def subscribers():
+        return sum(one.status.contexts.subscribers + one.status.watchers for one in client.statuses())
+
+    client.create_context("notes")
+    before = subscribers()
+    tab.open(paths.context_path(client.namespace, "notes"))
+    until(lambda: subscribers() > before)
+    tab.open(paths.overview_path(client.namespace))
+    until(lambda: subscribers() <= before)

@@ -358,3 +358,13 @@ def test_a_limit_gives_the_oldest_open_questions() -> None:
                 client.questions(**wrong)
 
     simulated(scenario)
+
+
+def test_a_log_that_holds_no_question_hides_no_other() -> None:
+    async def scenario(client: Client) -> None:
+        good = Question("good", "a", "main", "", "May I?").to_json()
+        for number, stored in enumerate((good, {"id": "1"}, good | {"agent": 7}, good | {"asked_unix_ms": "now"})):
+            await client.agent(questions.question_log("a", str(number))).append(ops.set("/question", stored))
+        assert [question.id for question in await listed(client)] == ["good"]
+
+    simulated(scenario)

@@ -224,7 +224,7 @@ class Questions:
 def _asked(event: MutationEvent) -> Question | None:
     """Return the question that an event stores, or None."""
     stored = event.mutation.operations[0].value if event.mutation.seq == 1 and event.mutation.operations else None
-    return Question.from_json(stored) if isinstance(stored, dict) else None
+    return _question_of(stored)
 
 
 def question_log(agent: str, question_id: str) -> str:
@@ -239,8 +239,15 @@ def asking(question: Question) -> Operation:
 
 def stored_question(state: Mapping[str, JSON]) -> Question | None:
     """Return the question in the state of its log, or None."""
-    stored = state.get(_QUESTION)
-    return Question.from_json(stored) if isinstance(stored, dict) else None
+    return _question_of(state.get(_QUESTION))
+
+
+def _question_of(stored: JSON) -> Question | None:
+    """Return None for other values: nodes don't check them, and one must not hide the questions of all agents."""
+    if not isinstance(stored, dict) or "value" not in stored or type(stored.get("asked_unix_ms", 0)) is not int:
+        return None
+    has_names = all(isinstance(stored.get(field), str) for field in ("id", "agent", "branch", "run"))
+    return Question.from_json(stored) if has_names else None
 
 
 def _id_in(log_name: str) -> str:

@@ -52,9 +52,9 @@ class Connection:
         """Return a copy with this knowledge of schemas, such as upcasters."""
         return replace(self, schemas=tuple(schemas))
 
-    def open(self, *, actor: str = ACTOR, observe: bool = True) -> tallystick.Client:
-        """Return a client, for `async with`. `actor` and `observe` are those of `tallystick.connect`."""
-        client = self._open(self.endpoints, self.consistency, actor=actor, pinned=False, observe=observe)
+    def open(self, *, actor: str = ACTOR) -> tallystick.Client:
+        """Return a client, for `async with`. `actor` is the author of its writes."""
+        client = self._open(self.endpoints, self.consistency, actor=actor, pinned=False)
         is_for_person = sys.stderr.isatty() or not self.endpoints_given
         if is_for_person and self.timeout_s > _COMPLETE_S and folder_from(self.endpoints) is None:
             asyncio.get_running_loop().call_later(_NOTICE_S, self._notice_if_waiting, client)
@@ -69,6 +69,10 @@ class Connection:
                 "`tallystick dev` starts a cluster.",
                 err=True,
             )
+
+    def open_shared(self, *, actor: str) -> tallystick.Client:
+        """Return a client for unrelated requests: its writes don't record its reads, and it may stay unused."""
+        return self._open(self.endpoints, self.consistency, actor=actor, pinned=False, observe=False)
 
     def open_node(self, endpoint: str) -> tallystick.Client:
         """Return a client that uses only this node. Its reads see everything that its session has seen."""

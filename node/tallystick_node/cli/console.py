@@ -6,14 +6,16 @@ import asyncio
 import errno
 import importlib.util
 import socket
+from contextlib import aclosing
 from dataclasses import replace
 from typing import Final
 
 import click
 
 import tallystick
+from tallystick._rpc.cancellation import cancel_and_wait
 from tallystick_node.cli.connection import Connection, connection_options
-from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.errors import CliError, ExitCode, failure_for
 
 _HOST: Final = "127.0.0.1"
 
@@ -62,8 +64,7 @@ async def _serve(
     from tallystick_node.console.clients import Clients
 
     def connect(namespace: str) -> tallystick.Client:
-        # A person's edit does not depend on everything that any tab has shown.
-        return replace(connection, namespace=namespace).open(actor=actor, observe=False)
+        return replace(connection, namespace=namespace).open_shared(actor=actor)
 
     def announce(link: str) -> None:
         click.echo(f"The console is at {link}\nKeep the link to yourself. Ctrl-C ends the console.")
@@ -73,4 +74,17 @@ async def _serve(
         from tallystick_node.console.view import Settings
 
         settings = Settings(connection.endpoints, connection.namespace, actor, read_only)
-        await serve(listener, clients, settings, announce, open_browser=open_browser)
+        check = asyncio.create_task(_report_if_unreachable(clients.acquire(connection.namespace)))
+        try:
+            await serve(listener, clients, settings, announce, open_browser=open_browser)
+        finally:
+            await cancel_and_wait(check)
+
+
+async def _report_if_unreachable(client: tallystick.Client) -> None:
+    """Connect before the first page, and print a failure. The console goes on, since the nodes may start later."""
+    try:
+        async with aclosing(client.namespaces()) as names:  # needs no right
+            await anext(names, None)
+    except tallystick.TallystickError as error:
+        failure_for(error).show()

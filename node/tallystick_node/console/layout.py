@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from nicegui import Client, PageArguments, ui
 
@@ -12,6 +13,8 @@ from tallystick_node.console.formats import line
 from tallystick_node.console.routes import PAGES
 from tallystick_node.console.view import Settings, View
 from tallystick_node.console.widgets.notice import Notice
+
+_FOCUS_PAGE: Final = "Vue.nextTick(() => document.querySelector('.ts-page')?.focus({preventScroll: true}))"
 
 
 def draw_layout(clients: Clients, settings: Settings) -> None:
@@ -33,6 +36,9 @@ def draw_layout(clients: Clients, settings: Settings) -> None:
             _draw_trail(trail, view)
             with view.root:
                 page(view)
+            view.root.props("tabindex=-1")
+            if not view.root.client.sub_pages_router.is_initial_request:  # the link that had the focus is gone
+                ui.run_javascript(_FOCUS_PAGE)
 
         return draw
 
