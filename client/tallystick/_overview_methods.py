@@ -64,7 +64,7 @@ class OverviewMethods:
             prefix=prefix,
             after=after,
             limit=page_size("limit", limit),
-            activity=None if state is None else _NUMBERS[state],
+            activity=reads_pb2.ACTIVITY_UNSPECIFIED if state is None else _NUMBERS[state],
         )
         read = PagedRead(self._calls, consistency or self._consistency, timeout_s)
         with needs_upgraded_nodes("an overview of agents by state"):

@@ -90,13 +90,19 @@ def test_a_branch_has_its_parents_history_up_to_the_fork():
     run(scenario)
 
 
-def test_an_attempt_that_was_repeated_is_not_open():
+def test_open_steps_are_limited_and_have_no_later_attempt(monkeypatch):
+    monkeypatch.setattr(f"{LIMITS}.SCAN_BATCH_ROWS", 1)
+
     async def scenario(_cluster, client):
         agent = client.agent("a")
         await agent.steps.begin("send")
         await agent.step("send", nothing, on_ambiguous="retry")
         found = await agent.timeline()
         assert (spans(found.steps), found.open_steps) == ([(1, 0), (2, 3)], ())
+        for name in "abc":
+            await agent.steps.begin(name)
+        found = await agent.timeline(first_seq=6, limit=1)
+        assert (spans(found.steps), len(found.open_steps), found.partial) == ([(6, 0)], 1, {"open_steps"})
 
     run(scenario)
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from tallystick._model.overview import Activity
 from tallystick.errors import Invalid
-from tallystick.v1 import common_pb2, reads_pb2
+from tallystick.v1 import common_pb2, reads_pb2, step_pb2
 from tallystick_node.api import messages
 from tallystick_node.core.leases import LeaseChange
 from tallystick_node.core.steps import StepRecord, StepStatus
@@ -84,7 +84,7 @@ def _step(step: StepRecord) -> reads_pb2.TimelineStep:
     return reads_pb2.TimelineStep(
         name=step.name,
         attempt=step.attempt,
-        status=f"STEP_STATUS_{status.name}",
+        status=step_pb2.StepStatus.Value(f"STEP_STATUS_{status.name}"),
         begun_seq=step.begun_seq,
         ended_seq=step.ended_seq,
         begun_unix_ms=step.begun_unix_ms,

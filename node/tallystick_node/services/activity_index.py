@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Collection, Generator, Iterator
+from collections.abc import Collection, Generator, Iterator, Reversible
+from itertools import filterfalse
 from typing import Final
 
 from tallystick._model.listings import PAUSES, QUESTIONS
@@ -94,16 +95,7 @@ class ActivityIndex:
     def _look_at_all(self) -> Iterator[None]:
         size, rest = limits.OVERVIEW_BATCH_AGENTS, NameRange()
         while not self.is_cut and (found := self._queries.agents_in(self._namespace, rest, size)):
-            idle = []
-            for name, ended in found.items():
-                if name.startswith(OWNED) or name in self._activities:  # an agent is looked at with its question
-                    continue
-                if ended is not None and (reason := (yield from self._stop_reason(ended))):
-                    self._place(name, reason, has_log=True)
-                else:
-                    idle.append(name)
-            self._add_idle(idle)
-            yield from self._look_at([name for name in found if name.startswith(QUESTIONS)])
+            yield from self._add(found)
             rest = rest.cut(first=NameRange.of_name(next(reversed(found))).end)
             yield
         after = ""
@@ -112,14 +104,21 @@ class ActivityIndex:
             after = names[-1]
             yield
 
-    def _add_idle(self, names: list[str]) -> None:
-        """Add sorted names. In the usual case that takes a fraction of the time of `_place`."""
-        idle = self.names[Activity.IDLE]
+    def _add(self, found: dict[str, EndedLease | None]) -> Iterator[None]:
+        """Add the next agents in the order of names. Most are idle, and are added all at once."""
+        owned = [name for name in found if name.startswith(OWNED)] if _may_be_owned(found) else []
+        others = {*owned, *found.keys() & self._activities.keys()}  # the latter were looked at with their questions
+        for name, ended in found.items() if any(found.values()) else ():
+            if ended is not None and name not in others and (reason := (yield from self._stop_reason(ended))):
+                self._place(name, reason, has_log=True)
+                others.add(name)
+        names, idle = [*filterfalse(others.__contains__, found)], self.names[Activity.IDLE]
         if names and (not idle or idle[-1] < names[0]) and len(self) + len(names) <= limits.OVERVIEW_AGENTS:
             idle += names
-            return
-        for name in names:
-            self._place(name, None, has_log=True)
+        else:
+            for name in names:
+                self._place(name, None, has_log=True)
+        yield from self._look_at(owned)
 
     def _look_at(self, names: Collection[str]) -> Iterator[None]:
         """Update these names, and the agents that the questions and pauses among them belong to."""
@@ -202,8 +201,7 @@ class ActivityIndex:
             return _BY_STATUS[status]
         if ended.has_expired:
             return StopReason.LEASE_EXPIRED
-        is_end = name.endswith(".ended") and name.startswith(runs.PREFIX)
-        return StopReason.RUN_UNFINISHED if not is_end and name.startswith(_STEPS_OF_RUNS) else None
+        return StopReason.RUN_UNFINISHED if name.startswith(_STEPS_OF_RUNS) else None
 
     def _place(self, name: str, reason: StopReason | None, *, has_log: bool) -> None:
         """Move an agent to the list of its activity, or remove it if nothing is left of it."""
@@ -229,6 +227,11 @@ class ActivityIndex:
     def _has_room(self, items: int) -> bool:
         self.is_cut |= items >= limits.OVERVIEW_AGENTS
         return items < limits.OVERVIEW_AGENTS
+
+
+def _may_be_owned(names: Reversible[str]) -> bool:
+    """Return whether these sorted names reach into the range of questions and pauses."""
+    return next(iter(names)) < NameRange.with_prefix(OWNED[-1]).end and next(reversed(names)) >= OWNED[0]
 
 
 def _remove(names: list[str], name: str) -> None:

@@ -24,15 +24,16 @@ LONG_LOG: Final = "?"
 """In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""
 
 _SHORT_LOG_MUTATIONS: Final = 128
+_STEP: Final = "iif(status = 2 AND name GLOB 'run::*.ended', NULL, status || name)"
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 
 # A lease outlives its agent, so one that ended before a log's first mutation says nothing about that log.
 _LOGS: Final = f"""
-    SELECT l.agent, CASE WHEN e.change IS NOT NULL THEN l.number END,
+    SELECT l.agent, l.number,
         CASE WHEN e.change = 3 THEN e.position > coalesce(
             (SELECT position FROM events WHERE kind = 1 AND log = l.number AND seq = 1), 0) END,
         CASE WHEN e.change IS NULL THEN NULL WHEN l.seq > {_SHORT_LOG_MUTATIONS} THEN '{LONG_LOG}' ELSE
-            (SELECT status || name FROM (SELECT status, name, max(begun_seq) FROM steps WHERE log = l.number)) END
+            (SELECT {_STEP} FROM (SELECT status, name, max(begun_seq) FROM steps WHERE log = l.number)) END
     FROM logs AS l LEFT JOIN leases AS e
         ON e.namespace = l.namespace AND e.agent = l.agent AND e.branch = 'main' AND e.change IN (2, 3)
     WHERE l.namespace = ? AND l.branch = 'main' AND l.agent"""  # noqa: S608
@@ -44,11 +45,12 @@ _CHANGED: Final = """
 
 
 class EndedLease(NamedTuple):
-    """An agent whose lease of `main` has expired or was released, without its work being done.
+    """An agent whose lease of `main` has expired, or was released without `is_done` after a step.
 
     Attributes:
         log: number of its log.
-        newest_step: the digit of its status followed by its name; None if it has no step; or `LONG_LOG`.
+        newest_step: the digit of its status followed by its name, or `LONG_LOG`. None if it has no step, or if the
+            newest one is the end of a run.
     """
 
     log: int
@@ -72,7 +74,7 @@ class ActivityQueries:
 
     def _agents(self, query: str, values: tuple[str | int, ...]) -> dict[str, EndedLease | None]:
         return {
-            name: None if log is None else EndedLease(log, bool(has_expired), step)
+            name: EndedLease(log, bool(has_expired), step) if has_expired or step else None
             for name, log, has_expired, step in self._sql.rows(query, values)
         }
 
@@ -81,7 +83,8 @@ class ActivityQueries:
         newest: tuple[int, str | None] = (0, None)
         for after, last in step_batches(self._sql, log):
             seq, step = self._sql.rows(
-                "SELECT max(begun_seq), status || name FROM steps WHERE log = ? AND name > ? AND name <= ?",
+                f"SELECT seq, {_STEP} FROM (SELECT max(begun_seq) AS seq, status, name FROM steps"  # noqa: S608
+                " WHERE log = ? AND name > ? AND name <= ?)",
                 (log, after, last),
             )[0]
             if seq is not None and seq > newest[0]:

@@ -36,6 +36,7 @@ _CHECKPOINTS: Final = (
     " JOIN events AS e ON e.position = c.position"
     " WHERE c.log = ?1 AND c.seq >= ?2 AND c.seq <= min(?3, ?5) AND c.position < ?6 ORDER BY c.seq, c.position LIMIT ?4"
 )
+"""Like `_TURNS`, it takes a log, a range of seqs, a limit, and `last_seq` and `before` of an ancestry."""
 _TURNS: Final = (
     "SELECT begun_seq, iif(ended_seq > ?5, 0, ended_seq) FROM turns"
     " WHERE log = ?1 AND begun_seq >= ?2 AND begun_seq <= min(?3, ?5) AND ?6 ORDER BY begun_seq LIMIT ?4"
@@ -45,8 +46,8 @@ _SPREAD: Final = 40_503
 _ALL: Final = 1 << 16
 _STEPS: Final = (
     f"SELECT {STEP_COLUMNS} FROM steps AS s WHERE log = ?1 AND name > ?2 AND name <= ?3 AND begun_seq <= ?4"  # noqa: S608
-    f" AND (ended_seq = 0 OR ended_seq > ?4 OR (begun_seq * {_SPREAD} & {_ALL - 1} < ?7"
-    " AND begun_seq <= ?6 AND ended_seq >= ?5))"
+    f" AND (?8 AND (ended_seq = 0 OR ended_seq > ?4) OR (begun_seq * {_SPREAD} & {_ALL - 1} < ?7"
+    " AND begun_seq <= ?6 AND max(begun_seq, ended_seq) >= ?5))"
 )
 
 
@@ -185,7 +186,8 @@ class _Reader:
         batches = ((each, names) for each in self._line for names in step_batches(self._sql, each.log.number))
         for stretch, names in islice(batches, limits.TIMELINE_STEPS // limits.SCAN_BATCH_ROWS + len(self._line)):
             values = (stretch.log.number, *names, stretch.last_seq, self._first, self._last, self._bound)
-            for number, row in enumerate(self._sql.rows(_STEPS, values), start=1):
+            wants_open = len(timeline.open_steps) <= self._limit
+            for number, row in enumerate(self._sql.rows(_STEPS, (*values, wants_open)), start=1):
                 self._add_step(stretch, step_of(self._sql, row, stretch.last_seq)[1])
                 if number % _LOOKUPS_AT_ONCE == 0:
                     yield
