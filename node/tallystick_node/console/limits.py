@@ -22,6 +22,21 @@ RETRY_S: Final = 2.0
 REFUSED_RETRY_S: Final = 15.0
 """The same after access rules denied the read, since nodes write each denial to their audit log."""
 
+AGENT_ROWS: Final = 12
+"""Rows in one page of a list on the agent page."""
+
+AGENT_ITEMS: Final = 1000
+"""Steps, questions, recorded reads and members of a state that the agent page reads, of each."""
+
+TIMELINE_MARKS: Final = 200
+"""Shapes in one lane of the timeline, and changes of the lease in their list. A shorter range has more detail."""
+
+SEARCHED_MUTATIONS: Final = 2000
+"""Mutations before a point that are searched for its reads, and for the last writers of its state."""
+
+SEARCHED_BYTES: Final = 16 * 1024 * 1024
+"""Bytes of mutations that one such search reads."""
+
 LINE_CHARS: Final = 200
 """Characters shown of a text or value in a row."""
 

@@ -1,19 +1,205 @@
-"""The agent page."""
+"""The agent page: its frame, and the controls that select a point."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TypeAlias
+
+from nicegui import ui
+
+from tallystick import LeaseChange, NotFound, Question, TallystickError
+from tallystick_node.console import formats, limits, paths
+from tallystick_node.console.actions import agent_actions, answer_button
+from tallystick_node.console.agent import lists, point_parts
+from tallystick_node.console.agent.chart import Chart
+from tallystick_node.console.agent.log_reads import Head, take
+from tallystick_node.console.agent.points import find_point, outside
+from tallystick_node.console.agent.rows import Pages, Row, Rows, icon_button
+from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets.text import card, title
-from tallystick_node.console.widgets.value import JsonValue
+from tallystick_node.console.widgets.notice import Notice
+from tallystick_node.console.widgets.text import card, link, muted, tag, text, title
+
+Part: TypeAlias = Callable[[Visit, Callable[[], bool]], object]
+"""Draws the content of a tab. It reads only while its second argument returns true."""
+
+_LISTS: Mapping[str, Part] = {
+    "Log": lists.LogList,
+    "Steps": lists.StepList,
+    "Checkpoints": lists.CheckpointList,
+    "Leases": partial(lists.plain_list, read=lists.lease_rows, empty="No lease was acquired."),
+    "Branches": partial(lists.plain_list, read=lists.branch_rows, empty=""),
+}
+_DETAILS: Mapping[str, Part] = {
+    "State": point_parts.state_part,
+    "Difference": point_parts.DifferencePart,
+    "Knew": point_parts.KnowledgePart,
+    "Writers": point_parts.WritersPart,
+}
 
 
 def agent_page(view: View) -> None:
-    """Draw the agent of the address that `paths.agent_path` makes."""
-    name = view.query.get("name", "")
-    title(name)
+    """Draw the agent of the address that `paths.agent_path` makes, with `seq`, `base` and `base_branch`."""
+    visit = Visit(view)
+    with ui.element().classes("ts-row"):
+        title(visit.agent.name)
+        with ui.element().classes("ts-row") as status:
+            _status(visit)
+        with ui.element().classes("ts-row ts-at-end") as actions:
+            agent_actions(view, visit.agent, lambda: visit.selection.seq)
+    _follow_head(visit, lambda: (status, actions, body))
+    _questions(visit)
+    with ui.element().classes("ts-stack") as body:
+        with card().props('aria-label="Timeline"'):
+            Chart(visit, _point_controls(visit))
+        with ui.element().classes("ts-columns ts-halves"):
+            with card().props('aria-label="Lists"'):
+                _tabs(visit, "list", _LISTS)
+            with card().props('aria-label="Selected point"'):
+                _point(visit)
+    status.visible = actions.visible = body.visible = False
+
+
+def _follow_head(visit: Visit, parts: Callable[[], tuple[ui.element, ...]]) -> None:
+    """Read the extent of the log regularly, and show the parts while it exists."""
+    agent = visit.agent
 
     async def read() -> None:
-        JsonValue((await view.client.agent(name, branch=view.query.get("branch", "main")).read()).state)
+        try:
+            await visit.read_head()
+        except NotFound:
+            visit.head = visit.point = None
+        except TallystickError:
+            visit.is_failing = True
+            raise
+        visit.is_failing = False
+        for part in parts():
+            part.visible = visit.head is not None
+        missing.visible = visit.head is None
 
-    with card("Content"):
-        view.keep(read)
+    visit.view.keep(read, every_s=limits.REFRESH_S)
+    with card() as missing:
+        subject = "agent" if agent.branch == "main" else f"branch, {formats.line(agent.branch)},"
+        text(f"This {subject} was deleted, or has written nothing yet. It appears here once it has a log.")
+        if agent.branch != "main":
+            link("Show the branch main", paths.agent_path(agent.namespace, agent.name))
+        link("Show all agents", paths.overview_path(agent.namespace))
+    missing.visible = False
+
+
+def _status(visit: Visit) -> None:
+    """Draw the choice of the branch, and the lease."""
+    agent = visit.agent
+    branch = ui.select([agent.branch], label="Branch", value=agent.branch).props("dense outlined options-dense")
+    branch.classes("ts-field")
+    branch.on_value_change(lambda event: ui.navigate.to(paths.agent_path(agent.namespace, agent.name, event.value)))
+    lease = ui.element().classes("ts-row")
+
+    async def draw(head: Head) -> None:
+        branch.set_options([each.name for each in head.branches])
+        branch.visible = len(head.branches) > 1
+        with lease.clear():
+            if head.lease.change in (LeaseChange.ACQUIRED, LeaseChange.EXPIRED):
+                tag("lease held", "good") if head.lease.is_held else tag("lease expired", "bad")
+                muted(f"{formats.line(head.lease.holder, 60)}, since {formats.clock(head.lease.since)}")
+
+    visit.follow(lambda: visit.head and (visit.head.lease, [each.name for each in visit.head.branches]), draw)
+
+
+def _questions(visit: Visit) -> None:
+    """Draw the open questions of all branches. An agent may ask before it has a log."""
+    pages = Pages()
+
+    def row(question: Question) -> Row:
+        value = question.value
+        words = formats.visible(value) if isinstance(value, str) else formats.brief(value, limits.TEXT_CHARS)
+        note = f"Asked {formats.clock(question.asked)}" + (
+            "" if question.branch == "main" else f" on {question.branch}"
+        )
+        return Row(words, note, identity=question.id, extra=partial(answer_button, visit.view, question))
+
+    async def read() -> None:
+        if visit.is_failing:
+            return
+        questions = await take(visit.view.client.questions(agent=visit.agent.name), limits.AGENT_ITEMS)
+        pages.show(rows, [row(each) for each in questions[pages.window(len(questions))]], len(questions), empty="")
+        box.visible = bool(questions)
+
+    def turn(direction: int) -> None:
+        pages.turn(direction)
+        job.again()
+
+    job = visit.view.keep(read, every_s=limits.REFRESH_S)
+    with card("Open questions").classes("ts-asking") as box:
+        rows = Rows(visit.select, turn)
+    box.visible = False
+
+
+def _point_controls(visit: Visit) -> ui.element:
+    """Draw the buttons and the field that select a point. Return the place for the buttons of the chart."""
+
+    def move(by: int) -> None:
+        if (head := visit.head) is not None:
+            visit.select(min(max(visit.seq + by, head.oldest), head.seq))
+
+    async def go_to() -> None:
+        if visit.head is not None:
+            with problem.catching():
+                visit.select(await find_point(visit.agent, visit.head, field.value or ""))
+
+    async def draw(_: Head) -> None:
+        is_live = visit.selection.seq is None
+        live.visible, follow.visible = is_live, not is_live
+        problem.clear()
+
+    with ui.element().classes("ts-row"):
+        field = ui.input("Go to", placeholder="seq, checkpoint, time").props("dense outlined stack-label")
+        field.classes("ts-field").on("keydown.enter", go_to)
+        icon_button("arrow_back", "Select the mutation before", lambda: move(-1))
+        icon_button("arrow_forward", "Select the next mutation", lambda: move(1))
+        live = tag("live", "good")
+        follow = ui.button("Follow the end", on_click=lambda: visit.select(None)).props("flat dense")
+        place = ui.element().classes("ts-row no-wrap q-ml-auto")
+    problem = Notice()
+    visit.follow(lambda: visit.selection, draw)
+    return place
+
+
+def _point(visit: Visit) -> None:
+    """Draw the selected point, or the reason why the log doesn't have it."""
+
+    async def read(head: Head) -> None:
+        reason = outside(head, visit.seq)
+        problem.show(f"{reason} Select another point.") if reason else problem.clear()
+        await visit.read_point(head)
+        content.visible = not reason
+
+    problem = Notice()
+    visit.follow(lambda: (visit.head, visit.seq), read)
+    with ui.element().classes("ts-facts") as content:
+        point_parts.mutation_part(visit)
+        _tabs(visit, "show", _DETAILS)
+
+
+def _tabs(visit: Visit, parameter: str, parts: Mapping[str, Part]) -> None:
+    """Draw tabs whose choice is a parameter of the address."""
+    names = [name.lower() for name in parts]
+    wanted = visit.view.query.get(parameter, "difference" if visit.selection.is_comparison else "")
+    with ui.tabs(value=wanted if wanted in names else names[0]).classes("ts-tabs") as tabs:
+        tabs.props("dense align=left narrow-indicator breakpoint=0")
+        for name in parts:
+            ui.tab(name.lower(), name)
+
+    def on_change() -> None:
+        visit.view.set_query(**{parameter: str(tabs.value)})
+        visit.changed()
+
+    def is_shown(name: str) -> bool:
+        return tabs.value == name
+
+    tabs.on_value_change(on_change)
+    with ui.tab_panels(tabs, value=tabs.value, animated=False).classes("ts-panels"):
+        for name, part in zip(names, parts.values(), strict=True):
+            with ui.tab_panel(name):
+                part(visit, partial(is_shown, name))

@@ -1,0 +1,60 @@
+"""Mutations and steps in a few words."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from tallystick import JSON, DecidedMutation, Operation, OperationKind
+from tallystick_node.console.formats import brief, line
+
+_SHOWN_OPERATIONS: Final = 3
+_PREVIEW_CHARS: Final = 90
+_DECODED_BYTES: Final = 64 * 1024
+_RUN_CALL: Final = re.compile(r"run::[^:]+:[0-9]{8}:([^:]+):[^:]+:[0-9]+")
+_RUN_END: Final = re.compile(r"run::[^:]+:[0-9]{8}\.ended")
+
+
+def step_label(name: str) -> str:
+    """Return the name of a step without the digests that runs add."""
+    if call := _RUN_CALL.fullmatch(name):
+        return call[1]
+    return "end of the run" if _RUN_END.fullmatch(name) else name.removeprefix("once::")
+
+
+def member(mutation: DecidedMutation, key: str) -> JSON:
+    """Return a member of a mutation's payload, or None."""
+    payload = mutation.payload
+    return payload.get(key) if isinstance(payload, dict) else None
+
+
+def summary(mutation: DecidedMutation) -> str:
+    """Return one line such as `set /goal, append /tasks` or `Step pay-7 completed`."""
+    subject, _, verb = mutation.kind.partition(".")
+    if subject == "step" and verb:
+        return line(f"Step {step_label(str(member(mutation, 'step')))} {verb}")
+    if subject == "turn" and verb:
+        note = member(mutation, "note")
+        return line(f"Turn {verb}") + ("" if note is None else f": {brief(note, _PREVIEW_CHARS)}")
+    if mutation.kind != "state":
+        has_preview = 0 < len(mutation.mutation.payload_json) <= _DECODED_BYTES
+        return line(mutation.kind) + (f": {brief(mutation.payload, _PREVIEW_CHARS)}" if has_preview else "")
+    shown = [operation_label(each) for each in mutation.operations[:_SHOWN_OPERATIONS]]
+    rest = len(mutation.operations) - len(shown)
+    return ", ".join(shown) + (f" and {rest:,} more" if rest else "") or "No change"
+
+
+def operation_label(operation: Operation) -> str:
+    """Return the kind and the path of an operation."""
+    return f"{operation.kind} {line(operation.path, _PREVIEW_CHARS) or 'the state'}"
+
+
+def operation_text(operation: Operation) -> str:
+    """Return an operation with the start of its operand."""
+    label = operation_label(operation)
+    return label if operation.kind is OperationKind.DELETE else f"{label}  {brief(operation.value)}"
+
+
+def author(mutation: DecidedMutation) -> str:
+    """Return the actor and the cause."""
+    return " · ".join(line(part, _PREVIEW_CHARS) for part in (mutation.actor or "no actor", mutation.cause) if part)

@@ -1,0 +1,121 @@
+"""The state of one agent page: the extent of the log, the selection, and the parts that follow them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass, replace
+
+from nicegui import ui
+
+from tallystick import JSON, DecidedMutation
+from tallystick_node.console import limits
+from tallystick_node.console.agent.log_reads import Head, read_head, read_mutation
+from tallystick_node.console.agent.points import Selection, outside
+from tallystick_node.console.view import Job, View
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """The selected point. The oldest state that is kept has no mutation."""
+
+    seq: int
+    oldest: int
+    mutation: DecidedMutation | None
+
+    @property
+    def key(self) -> Hashable:
+        """Differs for another point, also in a log that was deleted and written again."""
+        return self.seq, self.oldest, self.mutation and self.mutation.hash
+
+
+class Visit:
+    """Shared by the parts of the page.
+
+    Attributes:
+        head: None until it is read, and while the log does not exist.
+        point: None then too, and while the selected seq is outside the log.
+        is_failing: the last read of `head` failed, and the page shows why.
+    """
+
+    def __init__(self, view: View) -> None:
+        self.view = view
+        self.agent = view.client.agent(view.query.get("name", ""), branch=view.query.get("branch") or "main")
+        self.selection = Selection.from_query(view.query)
+        self.head: Head | None = None
+        self.point: Point | None = None
+        self.is_failing = False
+        self._jobs: list[Job] = []
+        self._state: tuple[Hashable, JSON] | None = None
+        self._reading_state = asyncio.Lock()
+
+    @property
+    def seq(self) -> int:
+        """The selected seq; with the end selected, the end as the page shows it."""
+        if self.selection.seq is not None:
+            return self.selection.seq
+        return self.head.seq if self.head else 0
+
+    async def read_head(self) -> None:
+        """Read the extent of the log."""
+        head = await read_head(self.agent, self.head)
+        if head != self.head:
+            self.head = head
+            self.changed()
+
+    async def read_point(self, head: Head) -> None:
+        """Read the selected mutation."""
+        seq, point = self.seq, None
+        if not outside(head, seq):
+            point = Point(seq, head.oldest, await read_mutation(self.agent, seq) if seq > head.oldest else None)
+        self.point = point
+        self.changed()
+
+    async def state(self, point: Point) -> JSON:
+        """Return the state at a point. The parts of the page share one read."""
+        async with self._reading_state:
+            if self._state is None or self._state[0] != point.key:
+                self._state = point.key, (await self.agent.read(seq=point.seq)).state
+            return self._state[1]
+
+    def select(self, seq: int | None) -> None:
+        """Select a point; None follows the end."""
+        self.choose(replace(self.selection, seq=seq))
+
+    def choose(self, selection: Selection) -> None:
+        """Change the selection, as a new entry in the browser's history."""
+        if selection != self.selection:
+            self.selection = selection
+            self.view.root.client.run_javascript("history.pushState(history.state, '')")
+        self.view.set_query(**selection.to_query())
+        self.changed()
+
+    def changed(self) -> None:
+        """Let each part check whether it must be drawn again."""
+        for job in self._jobs:
+            job.again()
+
+    def follow(
+        self, key: Callable[[], object], draw: Callable[[Head], Awaitable[object]], *, every_s: float | None = None
+    ) -> None:
+        """Call `draw` whenever `key` returns another value, except None. Its errors appear in the current container.
+
+        Args:
+            every_s: also call it at this interval.
+        """
+        drawn: object = None
+        container = ui.context.slot.parent
+
+        async def read() -> None:
+            nonlocal drawn
+            if self.head is not None and (wanted := key()) is not None and (wanted != drawn or every_s):
+                drawn, started = None, time.monotonic()
+                container.props["aria-busy"] = "true"  # the stylesheet dims it, since it may show another point
+                await draw(self.head)
+                container.props["aria-busy"] = "false"
+                drawn = wanted
+                if self.selection.seq is None:  # a growing log must not keep a slow part busy all the time
+                    await asyncio.sleep(min(time.monotonic() - started, limits.REFRESH_S))
+
+        self._jobs.append(self.view.keep(read, every_s=every_s))
