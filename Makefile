@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo test test-long test-console test-integrations test-wheel test-deploy test-image sim guards released lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
+.PHONY: setup demo test test-long test-console console-picture test-integrations test-wheel test-deploy test-image sim guards released lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -31,6 +31,9 @@ test-long: setup   ## the long tests alone: searches over seeds, every byte chan
 
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
 	$(BIN)/python -m pytest -n0 tests/console
+
+console-picture: setup   ## docs/console.png; needs chromium
+	$(BIN)/python -m tests.console.picture
 
 test-integrations: setup   ## each framework in an environment of its own, oldest and newest; ONLY=mcp, NEWEST=1 for today's
 	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both))

@@ -34,6 +34,7 @@ def test_it_shows_questions_agents_contexts_and_nodes(tab, demo, cluster):
     expect(part(page, "Open questions")).to_contain_text("Refund 240 EUR for order 5531?")
     for state, number in {"Waiting": 2, "Working": 3, "Stopped": 2, "Idle": 5}.items():
         expect(tile(page, state)).to_have_text(re.compile(f"^{number}{state}"))
+    expect(part(page, "Open questions").get_by_role("button", name="Answer")).to_have_count(2)
     expect(names(page)).to_have_count(12)
     expect(part(page, "Contexts").get_by_role("link")).to_have_text(["launch-plan"])
     leader = part(page, "Nodes").get_by_role("row").filter(has_text="leader").get_by_role("cell")
@@ -99,6 +100,17 @@ def test_long_lists_come_in_parts(tab, client):
     page.get_by_label("Context name begins with").fill(f"context-{limits.CONTEXTS}")
     expect(part(page, "Contexts").get_by_role("link")).to_have_text([f"context-{limits.CONTEXTS}"])
     tab.screenshots("overview-long")
+
+
+def test_many_namespaces_are_a_list_to_choose_from(tab, client, cluster):
+    for number in range(limits.NAMESPACE_LINKS + 1):
+        with cluster.connect(f"{client.namespace}-{number}") as other:
+            other.agent(f"agent-{number}").append(ops.set("/n", 1))
+    page = tab.open(paths.overview_path(client.namespace))
+    page.get_by_role("combobox").fill(f"{client.namespace}-3")
+    tab.screenshots("overview-namespaces")
+    page.get_by_role("option", name=f"{client.namespace}-3").click()
+    expect(names(page)).to_have_text(["agent-3"])
 
 
 def test_stored_text_and_the_address_are_shown_as_text(tab, client):
@@ -168,7 +180,7 @@ def test_with_few_rights_each_part_shows_what_it_may_and_recovers_after_an_outag
             cluster.start("a")
             expect(part(page, "Agents").get_by_role("alert")).to_be_hidden()
 
-            page = tab.open(paths.overview_path("desk"))
+            page.get_by_role("navigation", name="Other namespaces").get_by_role("link", name="desk").click()
             expect(part(page, "Open questions").get_by_role("link")).to_have_text(["ann/mail", "bob/mail"])
             expect(part(page, "Agents").get_by_role("alert")).to_contain_text("Not allowed")
             tab.screenshots("overview-answer-only")

@@ -82,7 +82,7 @@ async def _serve(
 
 
 async def _report_if_unreachable(client: tallystick.Client) -> None:
-    """Connect before the first page, and print a failure. The console goes on, since the nodes may start later."""
+    """Connect before the first page, and print a failure. The console continues, since the nodes may start later."""
     try:
         async with aclosing(client.namespaces()) as names:  # needs no right
             await anext(names, None)

@@ -44,15 +44,17 @@ class QuestionsCard:
         self._card.classes(**{"add" if questions else "remove": "ts-asks"})
 
     def _draw(self, question: Question) -> None:
-        with ui.element().classes("ts-question"), ui.element().classes("col"):
-            with ui.element().classes("ts-row"):
-                link(question.agent, paths.agent_path(self._view.namespace, question.agent, question.branch))
-                self._ages[question.key] = muted("")
-            if isinstance(question.value, str):
-                text(question.value, max_chars=limits.QUESTION_CHARS)
-            else:
-                JsonValue(question.value, open_levels=0)
-            answer_button(self._view, question)
+        with ui.element().classes("ts-question"):
+            with ui.element().classes("col"):
+                with ui.element().classes("ts-row"):
+                    link(question.agent, paths.agent_path(self._view.namespace, question.agent, question.branch))
+                    self._ages[question.key] = muted("")
+                if isinstance(question.value, str):
+                    text(question.value, max_chars=limits.QUESTION_CHARS)
+                else:
+                    JsonValue(question.value, open_levels=0)
+            if not self._view.read_only:
+                answer_button(self._view, question)
 
     def _show_age(self, question: Question) -> None:
         with contextlib.suppress(OverflowError, ValueError, OSError):  # the asking program wrote the time
