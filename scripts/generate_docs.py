@@ -32,6 +32,7 @@ from tallystick_node.backups import limits as backup_limits
 from tallystick_node.config.settings import SETTINGS, AnySetting
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus import cluster_time, settings
+from tallystick_node.console import limits as console_limits
 from tallystick_node.contexts import limits as context_limits
 from tallystick_node.contexts.replication import limits as peer_context_limits
 from tallystick_node.core import limits
@@ -196,6 +197,9 @@ def _limits_page() -> str:
         "",
         "## Stores in folders",
         *_table(("limit", "value", "applies to"), _constant_rows(folder_limits)),
+        "",
+        "## Console",
+        *_table(("limit", "value", "applies to"), _constant_rows(console_limits)),
     ]
     return "\n".join(lines) + "\n"
 
