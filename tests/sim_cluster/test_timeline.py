@@ -14,9 +14,9 @@ async def nothing():
     return None
 
 
-async def rounds(agent, count):
+async def rounds(agent, count, first=0):
     """Each round has five mutations: a turn around a step and an append with a checkpoint, under a lease."""
-    for number in range(count):
+    for number in range(first, first + count):
         async with agent.lease(), agent.turn():
             await agent.step(f"s{number}", nothing)
             await agent.append(ops.set("/n", number), checkpoint=f"c{number}")
@@ -35,8 +35,9 @@ def test_a_range_has_what_happened_in_it(monkeypatch):
 
     async def scenario(_cluster, client):
         agent = client.agent("a")
-        await rounds(agent, 3)
+        await rounds(agent, 2)
         await rounds(client.agent("ab"), 1)
+        await rounds(agent, 1, first=2)
         await agent.steps.begin("open")
         await agent.fork("side", at=9)
 
@@ -82,6 +83,10 @@ def test_a_branch_has_its_parents_history_up_to_the_fork():
         assert spans(found.turns) == [(1, 5), (6, 0)]
         assert (spans(found.steps), spans(found.open_steps)) == ([(2, 3), (7, 0)], [(7, 0)])
         assert found.leases == found.forks == ()
+
+        await side.fork("inner")
+        await side.checkpoint("after-the-fork")
+        assert [each.name for each in (await agent.on_branch("inner").timeline()).checkpoints] == ["c0", "own"]
 
         await side.steps.complete("s1", 1, None)
         found = await side.timeline()
