@@ -68,7 +68,16 @@ from tallystick.agents.log_reader import DEFAULT_TAIL
 from tallystick.contexts.changes import Change
 from tallystick.contexts.context import Context
 from tallystick.contexts.delivery import Ack
-from tallystick.contexts.node_records import BlameLine, Compaction, ContextMeasure, Edit, Overlap, Verified, Version
+from tallystick.contexts.node_records import (
+    BlameLine,
+    Compaction,
+    ContextMeasure,
+    Edit,
+    Overlap,
+    RootContent,
+    Verified,
+    Version,
+)
 from tallystick.contexts.presence import Presence, Present
 from tallystick.contexts.rejected_edits import Refusal
 from tallystick.contexts.resolve_overlaps import Resolver
@@ -3682,9 +3691,13 @@ class SyncStoredContext:
         """Name of the context."""
         return self._portal.call(lambda: self._inner.name)
 
-    def measure(self, *, timeout_s: float | None = None) -> ContextMeasure:
-        """Return the context's size, its number of writers, and what the answering node has stored."""
-        return self._portal.run(self._inner.measure(timeout_s=timeout_s))
+    def measure(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> ContextMeasure:
+        """Return the context's size, its number of writers, and what the answering node has stored.
+
+        Args:
+            consistency: of the context's record; None: the client's. `LOCAL` needs no leader.
+        """
+        return self._portal.run(self._inner.measure(consistency=consistency, timeout_s=timeout_s))
 
     def show(self, at: At | None = None, *, after: Cursor | None = None, timeout_s: float | None = None) -> JSON:
         """Return the content as JSON: now, or at a number, a time or a version.
@@ -3700,6 +3713,14 @@ class SyncStoredContext:
     def to_json(self, at: At | None = None, *, after: Cursor | None = None, timeout_s: float | None = None) -> JSON:
         """Do the same as `show`, in the form of `Context.to_json`: a counter is its sum, a set a list."""
         return self._portal.run(self._inner.to_json(at, after=after, timeout_s=timeout_s))
+
+    def roots(self, at: At | None = None, *, timeout_s: float | None = None) -> dict[str, RootContent]:
+        """Return the roots of `to_json` by name, each with its kind. A thread decodes the document.
+
+        Example:
+            boards = [name for name, root in (stored.roots()).items() if root.kind == "board"]
+        """
+        return self._portal.run(self._inner.roots(at, timeout_s=timeout_s))
 
     def history(
         self, *, after_number: int = 0, actor: str = "", follow: bool = False, timeout_s: float | None = None
@@ -3719,15 +3740,19 @@ class SyncStoredContext:
             ),
         )
 
-    def blame(self, root: str = "", *, timeout_s: float | None = None) -> Sequence[BlameLine]:
+    def blame(self, root: str = "", *, limit: int | None = None, timeout_s: float | None = None) -> Sequence[BlameLine]:
         """Return the author of each part of the content; only of one root, if given.
 
         Parts that are edited between two pages may be missing or appear twice.
 
+        Args:
+            limit: return only the first lines, at most this many; None: all.
+
         Raises:
+            Invalid: `limit` is below 1.
             Unavailable: the node that answered first is unreachable, and only it knows these numbers.
         """
-        return self._portal.run(self._inner.blame(root, timeout_s=timeout_s))
+        return self._portal.run(self._inner.blame(root, limit=limit, timeout_s=timeout_s))
 
     def overlaps(self, *, after_number: int = 0, timeout_s: float | None = None) -> SyncIterator[Overlap]:
         """Iterate over concurrent edits of the same key or range that the node found, oldest first."""

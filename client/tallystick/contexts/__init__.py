@@ -17,6 +17,7 @@ if TYPE_CHECKING:
         Edit,
         NodeDigest,
         Overlap,
+        RootContent,
         Verified,
         Version,
     )
@@ -54,6 +55,7 @@ _NAMES: Final = {
         "Edit",
         "NodeDigest",
         "Overlap",
+        "RootContent",
         "Verified",
         "Version",
     ),
@@ -121,6 +123,7 @@ __all__ = [
     "Present",
     "Refusal",
     "RegisterView",
+    "RootContent",
     "SetView",
     "StoredContext",
     "TextAnchor",

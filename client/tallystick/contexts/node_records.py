@@ -56,6 +56,20 @@ class Edit:
 
 
 @dataclass(frozen=True, slots=True)
+class RootContent:
+    """A root of a document.
+
+    Attributes:
+        kind: "map", "list", "text", "counter", "set", "register" or "board". A root that a Yjs client made without
+            recording a kind is a map, a list or a text, by its content.
+        value: content in the form of `Context.to_json`.
+    """
+
+    kind: str
+    value: JSON
+
+
+@dataclass(frozen=True, slots=True)
 class BlameLine:
     """Author of a part of the current content.
 

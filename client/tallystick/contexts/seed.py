@@ -9,9 +9,10 @@ from typing import Final, cast
 import pycrdt
 
 from tallystick._model.json import JSON, JSONLike
+from tallystick.contexts.node_records import RootContent
 from tallystick.contexts.typed_document import Document, convert_panics
-from tallystick.contexts.views.kinds import RESERVED, root_key
-from tallystick.contexts.views.root import MapRoot
+from tallystick.contexts.views.kinds import RESERVED, Kind, root_key
+from tallystick.contexts.views.root import MapRoot, kinds_in
 from tallystick.contexts.views.views import Views
 from tallystick.errors import Invalid
 
@@ -49,6 +50,19 @@ def as_json(update: bytes) -> JSON:
     with convert_panics():
         held.doc.apply_update(update)
         return Views(held).to_json()
+
+
+def as_roots(update: bytes) -> dict[str, RootContent]:
+    """Return the roots of a whole document with their kinds. Raises as `as_json`."""
+    held = _Seed(None)
+    with convert_panics():
+        held.doc.apply_update(update)
+        kinds, values = kinds_in(held.doc), Views(held).to_json()
+    return {name: RootContent(kinds.get(name, _kind_of(value)).value, value) for name, value in values.items()}
+
+
+def _kind_of(value: JSON) -> Kind:
+    return Kind.TEXT if isinstance(value, str) else Kind.LIST if isinstance(value, list) else Kind.MAP
 
 
 def seed_of(content: Mapping[str, JSONLike] | bytes | None, schema: JSON = None) -> bytes:

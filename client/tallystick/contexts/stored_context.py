@@ -17,6 +17,7 @@ from tallystick.contexts.node_records import (
     ContextMeasure,
     Edit,
     Overlap,
+    RootContent,
     Version,
     blame_line,
     compaction,
@@ -28,7 +29,7 @@ from tallystick.contexts.presence import Presence
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.snapshot_reader import At, SnapshotReader, at_message
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import Unavailable
+from tallystick.errors import Invalid, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
 
 FOLLOW_S: Final = 0.3
@@ -61,9 +62,16 @@ class StoredContext:
         """Name of the context."""
         return self._ref.name
 
-    async def measure(self, *, timeout_s: float | None = None) -> ContextMeasure:
-        """Return the context's size, its number of writers, and what the answering node has stored."""
-        await self._contexts.describe(self.name, timeout_s=timeout_s)  # the next node must be as recent
+    async def measure(
+        self, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> ContextMeasure:
+        """Return the context's size, its number of writers, and what the answering node has stored.
+
+        Args:
+            consistency: of the context's record; None: the client's. `LOCAL` needs no leader.
+        """
+        # The next node must be as recent.
+        await self._contexts.describe(self.name, consistency=consistency, timeout_s=timeout_s)
         return await self._contexts.measure(self.name, timeout_s=timeout_s)
 
     async def show(self, at: At | None = None, *, after: Cursor | None = None, timeout_s: float | None = None) -> JSON:
@@ -84,6 +92,16 @@ class StoredContext:
         from tallystick.contexts.seed import as_json  # loads pycrdt
 
         return as_json(await self._past.document(at, timeout_s, after))
+
+    async def roots(self, at: At | None = None, *, timeout_s: float | None = None) -> dict[str, RootContent]:
+        """Return the roots of `to_json` by name, each with its kind. A thread decodes the document.
+
+        Example:
+            boards = [name for name, root in (await stored.roots()).items() if root.kind == "board"]
+        """
+        from tallystick.contexts.seed import as_roots  # loads pycrdt
+
+        return await asyncio.to_thread(as_roots, await self._past.document(at, timeout_s))
 
     async def history(
         self, *, after_number: int = 0, actor: str = "", follow: bool = False, timeout_s: float | None = None
@@ -115,15 +133,23 @@ class StoredContext:
                 return
             await asyncio.sleep(FOLLOW_S)
 
-    async def blame(self, root: str = "", *, timeout_s: float | None = None) -> Sequence[BlameLine]:
+    async def blame(
+        self, root: str = "", *, limit: int | None = None, timeout_s: float | None = None
+    ) -> Sequence[BlameLine]:
         """Return the author of each part of the content; only of one root, if given.
 
         Parts that are edited between two pages may be missing or appear twice.
 
+        Args:
+            limit: return only the first lines, at most this many; None: all.
+
         Raises:
+            Invalid: `limit` is below 1.
             Unavailable: the node that answered first is unreachable, and only it knows these numbers.
         """
         check_text(root=root)
+        if limit is not None and limit < 1:
+            raise Invalid("limit must be greater than 0", metadata={"field": "limit"})
         request = context_pb2.BlameRequest(context=self._ref, root=root)
         lines: list[BlameLine] = []
         node_id = ""
@@ -135,8 +161,8 @@ class StoredContext:
                 raise Unavailable(f"{node_id} is unreachable, and only it knows these update numbers")
             node_id = page.header.node_id
             lines += [blame_line(message) for message in page.lines]
-            if not (page.more and page.next and page.lines):
-                return lines
+            if not (page.more and page.next and page.lines) or (limit is not None and len(lines) >= limit):
+                return lines[:limit]
             request.after = page.next
 
     async def overlaps(self, *, after_number: int = 0, timeout_s: float | None = None) -> AsyncGenerator[Overlap, None]:

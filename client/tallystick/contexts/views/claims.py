@@ -298,8 +298,7 @@ class Claims:
     async def all(self, timeout_s: float | None) -> dict[str, ClaimInfo]:
         """Return all claims; see `BoardView.claims`."""
         snapshot = await self._log.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
-        found = (_info(snapshot.state, task) for task in _tasks(snapshot.state))
-        return {info.task: info for info in found if info is not None}
+        return claims_in(snapshot.state)
 
     def forget(self, claim: Claim) -> None:
         """Remove a claim that ended."""
@@ -422,8 +421,10 @@ def _raise_claimed(held: ClaimInfo, who: str) -> NoReturn:
     )
 
 
-def _tasks(state: JSON) -> list[str]:
-    return list(state) if isinstance(state, Mapping) else []
+def claims_in(state: JSON) -> dict[str, ClaimInfo]:
+    """Return the claims by task, given the state of the agent that `claims_agent` names."""
+    found = (_info(state, task) for task in (state if isinstance(state, Mapping) else ()))
+    return {info.task: info for info in found if info is not None}
 
 
 def _info(state: JSON, task: str) -> ClaimInfo | None:
