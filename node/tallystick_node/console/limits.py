@@ -99,3 +99,33 @@ NAMESPACE_LINKS: Final = 8
 
 NAMESPACES: Final = 500
 """Namespaces in that list; the names of others can be typed."""
+
+ROOTS: Final = 12
+"""Roots of a context in a page."""
+
+ROOT_ROWS: Final = 20
+"""Rows in a page of a board, of a register's values, of authors, or of the clients that are present."""
+
+SET_ELEMENTS: Final = 100
+"""Elements in a page of a set."""
+
+LIVE_DOCUMENT_BYTES: Final = 4 * 1024 * 1024
+"""Size of a context up to which each change is shown. A larger one is read again on request."""
+
+UPDATES: Final = 15
+"""Updates in a page of a context's history."""
+
+OVERLAPS: Final = 5
+"""Overlaps in a page."""
+
+OVERLAPS_READ: Final = 100
+"""Overlaps of a context that are shown: the newest."""
+
+VERSIONS: Final = 5
+"""Named versions in a page."""
+
+VERSIONS_READ: Final = 499
+"""Named versions of a context that are shown: the first by name. With one more they are one request."""
+
+AUTHOR_LINES: Final = 2000
+"""Parts of a root whose authors are shown: the first."""
