@@ -91,7 +91,7 @@ def _pages(folder: Path) -> None:
         "overview page": (paths.overview_path(NAMESPACE), ["[aria-label='Agents'] a"]),
         "agent page": (
             paths.agent_path(NAMESPACE, LONG),
-            [".ts-timeline svg path", "[aria-label='Selected point'] :text('migrate the archive')"],
+            [".ts-timeline svg path", "[aria-label='Selected point'] :text('row-0')"],
         ),
     }
     with harness.chromium() as browser:
