@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 VAULT_PATH: Final = re.compile(r"(?!.*(?:^|/)\.\.?(?:/|$))[\w+=.@:-]+(?:/[\w+=.@:-]+)*", re.ASCII)
 """A path without empty parts, `.` and `..`."""
 
-_TOKEN_CHARS: Final = 16 * 1024
+_TOKEN_BYTES: Final = 32 * 1024
+_MARKS: Final = b"\x00\xef\xbb\xbf\xfe\xff"
+"""A token is ASCII: without these bytes it has no byte order mark and is no longer UTF-16."""
 _HEADER: Final = re.compile(r"[!-~]+")
 _VAULT_LATER: Final = frozenset({408, 412, 429, 472, 473, 474})
 """Besides 5xx: a replica is behind or on standby, or a quota is used up."""
@@ -162,8 +164,8 @@ class VaultService:
 
 
 def _file_token(path: Path) -> str:
-    with path.open(encoding="utf-8-sig") as file:
-        if not (text := file.read(_TOKEN_CHARS).strip()):
+    with path.open("rb") as file:
+        if not (text := file.read(_TOKEN_BYTES).translate(None, _MARKS).decode("latin-1").strip()):
             raise EOFError
     return text
 

@@ -17,6 +17,7 @@ from tallystick.testing.ports import FreeAddresses
 from tallystick_node.storage.encryption import limits
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
 from tallystick_node.storage.encryption.key_services import service_key
+from tallystick_node.storage.encryption.key_services.pkcs11_token import _read_pin
 from tallystick_node.storage.encryption.master_keys import open_master_key
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
 from tests.key_services import aws, aws_server, softhsm, vault  # noqa: F401 - fixtures
@@ -205,6 +206,15 @@ def test_a_pin_comes_from_a_file_and_is_shown_nowhere(softhsm, tmp_path, pauses)
     with pytest.raises(KeyUnavailableError, match="cannot load"):
         open_master_key(missing, {}).wrap(KEY)
     assert not pauses
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_files_with_a_token_or_pin_are_read_as_shells_save_them(vault, transit, tmp_path, pauses, encoding):
+    (tmp_path / "token").write_bytes(f"{vault.token} \r\n  ".encode(encoding))
+    key = open_master_key(f"vault:{transit}/one?address={vault.url}&token_file={tmp_path / 'token'}", {})
+    assert key.unwrap(key.wrap(KEY)) == KEY and not pauses
+    (tmp_path / "pin").write_bytes("my p\u00efn \r\n  ".encode(encoding))
+    assert _read_pin(f"file:{tmp_path / 'pin'}", {}) == "my p\u00efn"
 
 
 def test_a_wrong_pin_is_tried_once(softhsm, pauses, monkeypatch):

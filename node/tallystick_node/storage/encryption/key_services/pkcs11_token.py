@@ -15,6 +15,7 @@ from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
 from tallystick._key_services import ServiceDownError, ServiceRefusedError, import_extra
 from tallystick._keys import KEY_BYTES, NONCE_BYTES
+from tallystick_node.config.text_files import decode_text
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, read_options
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES
@@ -135,8 +136,8 @@ def _read_pin(source: str, environment: Mapping[str, str]) -> str:
     else:
         path = urlsplit(source).path if source.startswith("file://") else source.removeprefix("file:")
         try:
-            with Path(path).expanduser().open(encoding="utf-8-sig") as file:
-                pin = file.read(KEY_FILE_BYTES)
+            with Path(path).expanduser().open("rb") as file:
+                pin = decode_text(file.read(KEY_FILE_BYTES)).strip()  # a misread PIN counts towards the token's lock
         except (OSError, ValueError, RuntimeError):
             pin = ""
     if not (pin := pin.rstrip("\r\n")):
