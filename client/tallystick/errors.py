@@ -551,7 +551,9 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         NoLeader, StatusCode.UNAVAILABLE, "Retry once a majority of the nodes is connected; see `tallystick status`."
     ),
     Reason.BEHIND: ErrorRule(
-        Unavailable, StatusCode.UNAVAILABLE, "Use another node: this one has not applied the revision that you need."
+        Unavailable,
+        StatusCode.UNAVAILABLE,
+        "Upgrade all nodes if the message says so. Otherwise use another node: this one lacks a needed revision.",
     ),
     Reason.MEMBER_CHANGE_PENDING: ErrorRule(
         Unavailable, StatusCode.UNAVAILABLE, "Retry: another membership change is in progress."
