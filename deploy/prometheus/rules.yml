@@ -99,3 +99,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} reports {{ $labels.alarm }}."
+
+      # An hour leaves time for the upgrade of the other nodes.
+      - alert: TallystickEncryptionWaits
+        expr: tallystick_encryption{state=~"waits_.+"} == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a master key, but keeps plain files: {{ $labels.state }}."

@@ -199,3 +199,19 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: critical, alarm: DISK_FULL}
             exp_annotations: {summary: "a reports DISK_FULL."}
+
+  - name: only a node whose encryption still waits raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'tallystick_encryption{instance="a", state="waits_for_restart"}', values: '1x70'}
+      - {series: 'tallystick_encryption{instance="b", state="waits_for_upgrade"}', values: '1x30 stale'}
+      - {series: 'tallystick_encryption{instance="c", state="on"}', values: '1x70'}
+      - {series: 'tallystick_encryption{instance="d", state="off"}', values: '1x70'}
+    alert_rule_test:
+      - alertname: TallystickEncryptionWaits
+        eval_time: 20m
+      - alertname: TallystickEncryptionWaits
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning, state: waits_for_restart}
+            exp_annotations: {summary: "a has a master key, but keeps plain files: waits_for_restart."}
