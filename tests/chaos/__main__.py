@@ -29,6 +29,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--paths", choices=(paths.NEW, paths.OLD), help="all of the time these")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--encrypted", action="store_true", help="the nodes use TLS and encrypt their files")
+    parser.add_argument("--erasures", action="store_true", help="a further client erases agents meanwhile")
     parser.add_argument("--out", type=Path, help="write the figures here as JSON")
     parser.add_argument("--write", action="store_true", help="write them to docs/reference/measurements.md")
     parser.add_argument("--folder", type=Path, help="data, logs and histories go here and stay; else they are removed")
@@ -58,7 +60,15 @@ def _run_on(name: str, folder: Path, arguments: argparse.Namespace, duration_s: 
     """One run on the old or the new paths, and what it found."""
     paths.use(paths.choose(name))
     folder.mkdir(exist_ok=True)
-    chaos = Chaos(folder, seed=arguments.seed, duration_s=duration_s, nodes=arguments.nodes, say=_now_and_then())
+    chaos = Chaos(
+        folder,
+        seed=arguments.seed,
+        duration_s=duration_s,
+        nodes=arguments.nodes,
+        say=_now_and_then(),
+        encrypted=arguments.encrypted,
+        erases=arguments.erasures,
+    )
     figures = asyncio.run(chaos.run())
     table = report.rows(figures)
     print(f"On the {name} paths:\n{report.text(figures, table)}\n", flush=True)

@@ -25,6 +25,7 @@ class Figures:
         memory_bytes: the most that this process took (RSS).
         planned, promised: edits of a shared context, and those of them that a majority was said to have.
         workers_killed: how often the process that holds a node's documents was killed by itself.
+        erased: agents that were erased.
         wrong: what was wrong, in words; empty in a good run.
     """
 
@@ -46,6 +47,7 @@ class Figures:
     planned: int = 0
     promised: int = 0
     workers_killed: int = 0
+    erased: int = 0
     findings: Findings = field(default_factory=Findings)
     verdicts: Verdicts = field(default_factory=Verdicts)
     wrong: list[str] = field(default_factory=list)
@@ -84,6 +86,7 @@ def rows(figures: Figures) -> dict[str, str]:
         "terms": f"{figures.term:,}",
         "edits of a shared context": f"{figures.planned:,}, {figures.promised:,} of them acknowledged during faults",
         "workers killed": f"{figures.workers_killed:,}",
+        **({"agents erased": f"{figures.erased:,}"} if figures.erased else {}),
         "**acknowledged writes lost**": f"**{found.lost:,}**",
         "writes found twice": f"{found.twice:,}",
         "writes elsewhere than their answer said": f"{found.misplaced:,}",

@@ -21,6 +21,7 @@ from tallystick.testing import Observation, check_agreement, check_convergence
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.wait import eventually
 from tests.bench.processes import rss_bytes
+from tests.chaos.eraser import Eraser
 from tests.chaos.generations import Generations
 from tests.chaos.judge import Judge
 from tests.chaos.nemesis import Nemesis
@@ -58,14 +59,27 @@ class Chaos:
 
     Args:
         folder: where data, logs, and histories that are not valid go.
+        encrypted: the nodes encrypt their files.
+        erases: a further client erases agents.
     """
 
-    def __init__(self, folder: Path, *, seed: int, duration_s: float, nodes: int, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        seed: int,
+        duration_s: float,
+        nodes: int,
+        say: Callable[[str], None],
+        encrypted: bool = False,
+        erases: bool = False,
+    ) -> None:
         self._folder = folder
         self._seed = seed
         self._duration_s = duration_s
         self._say = say
-        self._cluster = LocalCluster(nodes, folder=folder / "nodes", flags=_FLAGS)
+        self._cluster = LocalCluster(nodes, folder=folder / "nodes", flags=_FLAGS, encrypted=encrypted)
+        self._erases = erases
         self._numbers = itertools.count()
         self._observed: list[Observation] = []
         self._figures = Figures(seed, nodes=nodes, clients=CLIENTS * len(NAMESPACES))
@@ -86,7 +100,8 @@ class Chaos:
             async with asyncio.TaskGroup() as judging:
                 sides = [await self._side(namespace, stack, progress, judging) for namespace in NAMESPACES]
                 planners = await self._planners(stack)
-                await self._load(sides, planners, nemesis)
+                eraser = Eraser(await self._client(stack, "grey", "eraser")) if self._erases else None
+                await self._load(sides, planners, eraser, nemesis)
                 figures.seconds = time.monotonic() - began_s
                 for side in sides:
                     side.generations.finish()
@@ -96,6 +111,9 @@ class Chaos:
             figures.without_majority_s = progress.without_majority_s
             await self._reckon(sides)
             figures.wrong += await planners.reckon(QUIET_WITHIN_S)
+            if eraser is not None:
+                figures.wrong += await eraser.reckon(QUIET_WITHIN_S)
+                figures.erased = len(eraser.erased)
             figures.planned = sum(len(planner.made) for planner in planners.all)
             figures.promised = sum(planner.promised for planner in planners.all)
             figures.workers_killed = planners.workers_killed
@@ -119,13 +137,15 @@ class Chaos:
         clients = [await self._client(stack, "green", f"planner-{place}") for place in range(PLANNERS)]
         return Planners(self._cluster, clients, self._folder / "planners", self._seed)
 
-    async def _load(self, sides: Sequence[_Side], planners: Planners, nemesis: Nemesis) -> None:
+    async def _load(self, sides: Sequence[_Side], planners: Planners, eraser: Eraser | None, nemesis: Nemesis) -> None:
         """Load while the nemesis is at work."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as load:
             for side in sides:
                 side.team.start(side.generations, stop, load)
             planners.start(stop, load)
+            if eraser is not None:
+                load.create_task(eraser.run(stop))
             sampler = load.create_task(self._sample(sides))
             try:
                 await nemesis.run(self._seed, time.monotonic() + self._duration_s)

@@ -28,6 +28,7 @@ from tests.simulation.seed import SECONDS, Plan
 @click.option("--contexts", is_flag=True, help="The nodes of each seed hold contexts, not those of each fifth alone.")
 @click.option("--members", is_flag=True, help="Members are added, removed and replaced meanwhile.")
 @click.option("--access", is_flag=True, help="The access rules change in each seed, not in each fifth alone.")
+@click.option("--erasures", is_flag=True, help="Agents are erased in each seed, not in each seventh alone.")
 @click.option("--basic", is_flag=True, help="Clients only read and write agents, which takes a quarter of the time.")
 @click.option("--no-shrink", is_flag=True, help="Show failures as they are.")
 def main(
@@ -41,6 +42,7 @@ def main(
     contexts: bool,
     members: bool,
     access: bool,
+    erasures: bool,
     basic: bool,
     no_shrink: bool,
 ) -> None:
@@ -48,7 +50,7 @@ def main(
     counts = [int(count) for count in nodes.split(",")]
     chosen = tuple(kinds.split(",")) if kinds else None
     plans = [
-        Plan(seed, count, seconds, chosen, contexts, members=members, basic=basic, access=access)
+        Plan(seed, count, seconds, chosen, contexts, members=members, basic=basic, access=access, erasures=erasures)
         for seed in parse_seeds(seeds)
         for count in counts
     ]

@@ -33,6 +33,7 @@ from tests.simulation.features import (
     causality,
     contexts,
     document_editing,
+    erasures,
     leases,
     merges,
     outboxes,
@@ -148,6 +149,8 @@ async def heal_and_check(
             _fail("schemas", complaint)
         for complaint in await access.broken(cluster, records.access, living):
             _fail("access", complaint)
+        for complaint in await erasures.broken(cluster, records.erasures, living, RECOVERY_S):
+            _fail("erasures", complaint)
     check_promises(records, log.events, resolve_undecided(records.history, log.places, at_s=cluster.now_s))
 
 

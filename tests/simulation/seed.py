@@ -32,6 +32,9 @@ ACCESS_EVERY = 5
 RESTORED_EVERY = 4
 """In one seed of this many, a backup is taken under load and a second cluster is restored from it."""
 
+ERASURES_EVERY = 7
+"""In one seed of this many, the last, agents are erased."""
+
 
 @dataclass(frozen=True, slots=True)
 class SeedPassed:
@@ -43,6 +46,7 @@ class SeedPassed:
     acknowledged: int
     established_leaders: int
     member_changes: int
+    erased: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +70,7 @@ class Plan:
         members: change the members meanwhile, regardless of the seed.
         basic: only read and write agents, without the other features. That takes a quarter of the time.
         access: change the access rules meanwhile, regardless of the seed.
+        erasures: erase agents meanwhile, regardless of the seed.
         make_cluster: called with `nodes`, `seed=` and settings; tests pass broken clusters here.
     """
 
@@ -79,6 +84,7 @@ class Plan:
     members: bool = False
     basic: bool = False
     access: bool = False
+    erasures: bool = False
 
     @property
     def has_contexts(self) -> bool:
@@ -99,6 +105,11 @@ class Plan:
     def has_restore(self) -> bool:
         """Whether a cluster is restored from a backup; not by default if `kinds` is given."""
         return self.restores or (not self.basic and self.kinds is None and self.seed % RESTORED_EVERY == 0)
+
+    @property
+    def has_erasures(self) -> bool:
+        """Whether agents are erased; not by default if `kinds` is given."""
+        return self.erasures or (not self.basic and self.kinds is None and self.seed % ERASURES_EVERY == 6)
 
     def script(self) -> list[Step]:
         """Return the faults of the seed."""
@@ -141,6 +152,7 @@ def run_seed(plan: Plan, script: Sequence[Step] | None = None) -> SeedPassed | S
             len(records.acknowledged),
             life.consensus.established_count,
             len(life.consensus.decided_members) - 1,
+            len(records.erasures.erased),
         )
     return passed if life.saved is None else _restored(plan, life.saved, records, passed)
 
@@ -167,7 +179,9 @@ class _Life:
 
 
 async def _life(cluster: SimCluster, plan: Plan, script: Sequence[Step]) -> _Life:
-    workload = Workload(cluster, plan.seconds, basic=plan.basic, changes_rules=plan.has_access)
+    workload = Workload(
+        cluster, plan.seconds, basic=plan.basic, changes_rules=plan.has_access, erases=plan.has_erasures
+    )
     saver = Saver(cluster, workload.records)
     runner = ScriptRunner(cluster)
     consensus = ConsensusWatch(cluster, lambda: runner.messages.end_s)

@@ -42,6 +42,7 @@ from tests.simulation.features.causality import CausalityClient, CausalityRecord
 from tests.simulation.features.context_admin import ContextAdmin
 from tests.simulation.features.contexts import ContextRecords
 from tests.simulation.features.document_editing import Editor, EditRecords, Edits
+from tests.simulation.features.erasures import Eraser, ErasureRecords
 from tests.simulation.features.leases import LeaseClient, LeaseRecords
 from tests.simulation.features.merges import MergeClient, MergeRecords
 from tests.simulation.features.offline_editing import OfflineEditor
@@ -101,6 +102,7 @@ class Records:
         outboxes: an agent that works offline.
         payments: an agent that pays on several branches.
         access: changes of the access rules.
+        erasures: agents that were erased.
     """
 
     history: History = field(default_factory=History)
@@ -121,6 +123,7 @@ class Records:
     outboxes: OutboxRecords = field(default_factory=OutboxRecords)
     payments: PaymentRecords = field(default_factory=PaymentRecords)
     access: AccessRecords = field(default_factory=AccessRecords)
+    erasures: ErasureRecords = field(default_factory=ErasureRecords)
 
 
 class Workload:
@@ -129,15 +132,23 @@ class Workload:
     Args:
         basic: only read and write agents.
         changes_rules: also change the access rules; the cluster's clients must have the identity `access.ADMIN`.
+        erases: also erase agents.
     """
 
     def __init__(
-        self, cluster: SimCluster, seconds: float, *, basic: bool = False, changes_rules: bool = False
+        self,
+        cluster: SimCluster,
+        seconds: float,
+        *,
+        basic: bool = False,
+        changes_rules: bool = False,
+        erases: bool = False,
     ) -> None:
         self._cluster = cluster
         self._ends_s = cluster.now_s + seconds
         self._basic = basic
         self._changes_rules = changes_rules
+        self._erases = erases
         self.records = Records()
         self._roamer: OfflineEditor | None = None
         if cluster.has_contexts and cluster.folder is not None:
@@ -167,6 +178,8 @@ class Workload:
             if self._changes_rules:
                 rng = random.Random(self._cluster.rng.random())
                 workers.create_task(Administrator(self._cluster, self.records.access, rng).run(self._ends_s))
+            if self._erases:
+                workers.create_task(Eraser(self._cluster, self.records.erasures).run(self._ends_s))
             if self._basic:
                 return
             for number in range(leases.HOLDERS + 1):

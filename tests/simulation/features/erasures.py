@@ -1,0 +1,106 @@
+"""A client that fills agents and erases them, and checks that the files of the nodes keep nothing of them.
+
+Each erasure makes every node replace its database and drop journal segments, which the other clients must not notice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from tallystick import ops
+from tallystick.agents.agent import Agent
+from tallystick.errors import Unavailable, Undecided
+from tallystick.testing.wait import eventually
+from tallystick_node.sim.cluster import SimCluster
+from tallystick_node.sim.disk import SimDisk
+from tallystick_node.storage.state.install import DAMAGED_NAME
+
+NAMESPACE: Final = "erased"
+PAUSE_S: Final = 1.0
+"""Average time between two erasures."""
+CALL_S: Final = 4.0
+_WAITS_S: Final = (0.0, 0.5, 8.0)
+"""Short waits let the next erasure arrive during a rewrite."""
+_PLANTED: Final = re.compile(rb"data of (person-\d+);")
+
+
+@dataclass
+class ErasureRecords:
+    """Recorded outcomes.
+
+    Attributes:
+        erased: agents whose erasure was acknowledged.
+        wrong: wrong answers.
+    """
+
+    erased: set[str] = field(default_factory=set)
+    wrong: list[str] = field(default_factory=list)
+
+
+class Eraser:
+    """Erases one agent after the other."""
+
+    def __init__(self, cluster: SimCluster, records: ErasureRecords) -> None:
+        self._cluster = cluster
+        self._records = records
+        self._rng = random.Random(f"erasures {cluster.seed}")
+
+    async def run(self, ends_s: float) -> None:
+        """Erase agents until the time is over."""
+        count = 0
+        async with self._cluster.connect(NAMESPACE, timeout_s=CALL_S, actor="eraser") as client:
+            while self._cluster.now_s < ends_s:
+                await asyncio.sleep(self._rng.expovariate(1 / PAUSE_S))
+                count += 1
+                agent, text = client.agent(f"person-{count}"), f"data of person-{count};"
+                with contextlib.suppress(Unavailable, Undecided):
+                    await agent.append(ops.set("/text", text))
+                    await agent.checkpoint("filled", metadata={"of": text})
+                    await self._erase(agent)
+
+    async def _erase(self, agent: Agent) -> None:
+        done = await agent.erase(wait_s=self._rng.choice(_WAITS_S))
+        self._records.erased.add(agent.name)
+        if not done.unfinished:
+            for found in _remains(self._cluster, {agent.name}, done.finished):
+                self._records.wrong.append(f"all members had finished, and {found}")
+
+
+async def broken(cluster: SimCluster, records: ErasureRecords, living: Sequence[str], within_s: float) -> list[str]:
+    """Return the violations. Each node must finish by itself, without a further erasure."""
+    if not records.erased:
+        return []
+
+    def unfinished() -> list[str]:
+        waits = {name: node._parts.erased_files.waits for name in living if (node := cluster.nodes[name]._node)}
+        reasons = [f"{name} has not finished: {why}" for name, why in waits.items() if why]
+        return reasons or _remains(cluster, records.erased, living)
+
+    async def have_finished() -> bool:
+        return not unfinished()
+
+    with contextlib.suppress(AssertionError):
+        await eventually(have_finished, within_s=within_s, what="all nodes finish their erasures")
+    return [*records.wrong, *unfinished()]
+
+
+def _remains(cluster: SimCluster, agents: set[str], node_ids: Iterable[str]) -> list[str]:
+    """Name the files that have data of these agents, apart from those that nodes list as leftovers."""
+    found = []
+    for name in node_ids:
+        node = cluster.nodes[name]
+        folder, disk = node.config.data_folder, SimDisk(node.machine.files)
+        paths = [path for path in sorted(folder.glob("*")) if path.is_file() and not path.name.startswith(DAMAGED_NAME)]
+        contents = {path.name: path.read_bytes() for path in paths}
+        with contextlib.suppress(FileNotFoundError):  # the disk has lost everything
+            contents |= {each: disk.read(folder / "journal" / each) for each in disk.list_names(folder / "journal")}
+        for file, data in contents.items():
+            kept = agents & {each.decode() for each in _PLANTED.findall(data)}
+            found += [f"{file} of {name} has data of {agent}" for agent in sorted(kept)]
+    return found
