@@ -106,7 +106,12 @@ if TYPE_CHECKING:
         RetentionStatus,
         Role,
     )
-    from tallystick._model.timeline import (
+    from tallystick._rpc.tls import TLS
+    from tallystick.access import Access, AccessRules, Caller
+    from tallystick.agents.agent import Agent
+    from tallystick.agents.append_stream import AppendStream, PendingAppend
+    from tallystick.agents.supervisor import Supervisor, supervise
+    from tallystick.agents.timeline_values import (
         Timeline,
         TimelineCheckpoint,
         TimelineFork,
@@ -115,11 +120,6 @@ if TYPE_CHECKING:
         TimelineStep,
         TimelineTurn,
     )
-    from tallystick._rpc.tls import TLS
-    from tallystick.access import Access, AccessRules, Caller
-    from tallystick.agents.agent import Agent
-    from tallystick.agents.append_stream import AppendStream, PendingAppend
-    from tallystick.agents.supervisor import Supervisor, supervise
     from tallystick.contexts.context import Context
     from tallystick.erasure import Erasure, Leftover
     from tallystick.history.apply_merge import MergeResult
@@ -177,7 +177,7 @@ _NAMES: Final = {
     "_model.names": ("quote", "unquote"),
     "_model.listings": ("AgentInfo", "BranchInfo", "ContextInfo", "LeaseChange", "LeaseInfo", "NamedState"),
     "_model.overview": ("Activity", "AgentSummary", "Overview", "StopReason"),
-    "_model.timeline": (
+    "agents.timeline_values": (
         "Timeline",
         "TimelineCheckpoint",
         "TimelineFork",

@@ -57,7 +57,6 @@ from tallystick._model.overview import Activity, Overview
 from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subject
 from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
-from tallystick._model.timeline import Timeline
 from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
 from tallystick._sync_run import run_sync
@@ -65,6 +64,7 @@ from tallystick.access import Access, AccessRules, Caller
 from tallystick.agents.agent import Agent, ResultT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.log_reader import DEFAULT_TAIL
+from tallystick.agents.timeline_values import Timeline
 from tallystick.contexts.changes import Change
 from tallystick.contexts.context import Context
 from tallystick.contexts.delivery import Ack

@@ -12,11 +12,11 @@ from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike
 from tallystick._model.listings import QUESTIONS, BranchInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._model.timeline import Timeline
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.paged_read import PagedRead
 from tallystick.agents.history_remover import HistoryRemover
 from tallystick.agents.timeline import read_timeline
+from tallystick.agents.timeline_values import Timeline
 from tallystick.branches import Branches
 from tallystick.erasure import Erasure, ErasureWait
 from tallystick.errors import AlreadyExists, Invalid, Reason, TallystickError

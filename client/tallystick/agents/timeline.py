@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tallystick._model import timeline
 from tallystick._model.listings import LeaseChange
 from tallystick._model.log import revision
 from tallystick._overview_methods import page_size
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.paged_read import PagedRead
+from tallystick.agents import timeline_values as timeline
 from tallystick.agents.parts import count
 from tallystick.steps.values import StepStatus
 from tallystick.v1 import common_pb2, lease_pb2, reads_pb2, step_pb2
