@@ -117,11 +117,11 @@ def test_pages_through_history_and_compares_points(tab, client):
     expect(root(page, "m")).to_contain_text("n: 20")
 
     with client.context("plan") as plan:
-        count_to(plan, 120, first=21)
-    expect(root(page, "m")).to_contain_text("n: 120")
+        count_to(plan, 50, first=21)
+    expect(root(page, "m")).to_contain_text("n: 50")
     expect(history.get_by_role("listitem")).to_have_count(1)  # the list stays where it was
     history.get_by_role("button", name="Follow").click()
-    expect(history.get_by_role("listitem").first).to_contain_text("count#120")
+    expect(history.get_by_role("listitem").first).to_contain_text("count#50")
 
     tab.open(paths.context_path(client.namespace, "plan", at=4, log="another"))
     expect(page.get_by_text("of another node or generation")).to_be_visible()

@@ -34,7 +34,8 @@ class PointCard:
             with ui.element().classes("ts-row justify-between no-wrap"):
                 heading(f"Version {at}" if isinstance(at, str) else f"After update #{at:,}").classes("ts-text")
                 ui.button("Back to now", on_click=close).props("flat dense no-wrap")
-            with ui.tabs(value=_CONTENT, on_change=self._open).props("dense align=left no-caps") as self._tabs:
+            self._tabs = ui.tabs(value=_CONTENT, on_change=self._open)  # type: ignore[arg-type]  # it takes names too
+            with self._tabs.props("dense align=left no-caps"):
                 for name in (_CONTENT, _TO_NOW) if isinstance(at, str) else (_CONTENT, _UPDATE, _TO_NOW):
                     ui.tab(name).classes("q-px-sm")
             self._body = ui.element().classes("ts-tight")

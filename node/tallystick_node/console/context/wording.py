@@ -88,7 +88,7 @@ def overlap_values(overlap: Overlap) -> tuple[str, str]:
 def register_values(value: JSON) -> list[JSON]:
     """Return the concurrent values of a register."""
     match value:
-        case {"$values": list(values)} if len(value) == 1 and len(values) > 1:
+        case {"$values": list(values), **others} if not others and len(values) > 1:
             return values
         case _:
             return [value]
