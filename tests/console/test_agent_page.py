@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from tallystick import Mutation, ops
@@ -152,6 +153,30 @@ def test_zoom_reads_more_detail(tab, client):
     page.locator(".ts-timeline").hover()
     page.mouse.wheel(0, -500)
     expect(page).to_have_url(re.compile(r"zoom=\d{2,3}-1\d{3}"))
+    count_to(agent, 1000)
+    option = "getElement(document.querySelector('.nicegui-echart')).chart.getOption()"
+    page.wait_for_function(f"{option}.xAxis[0].max > 3000")
+    drawn = page.evaluate(f"[{option}.dataZoom[0].startValue, {option}.dataZoom[0].endValue]")
+    chosen = [int(each) for each in re.search(r"zoom=(\d+)-(\d+)", page.url).groups()]
+    assert drawn == pytest.approx(chosen, abs=1)  # the range stays, in seqs and not in percent
+    assert chosen[1] < 2000
+
+
+def test_logs_without_mutations(tab, client):
+    agent = client.agent("a")
+    count_to(agent, 3)
+    agent.fork("empty", at=0)
+    page = tab.open(agent_path(client.namespace, "a", "empty", show="writers", zoom="5-9"))
+    expect(point_of(page)).to_contain_text("Before the first mutation")
+    expect(point_of(page)).to_contain_text("The state has no parts")
+    expect(page.get_by_role("region", name="Timeline")).to_contain_text("No mutations")
+    agent.on_branch("empty").delete_branch()
+    agent.compact(before=3)
+    page.get_by_role("link", name="Show the branch main").click()
+    expect_seq(page, 3)
+    show(page, "Knew")
+    expect(point_of(page)).to_contain_text("older reads may be missing")
+    expect(page.get_by_role("alert")).to_have_count(0)
 
 
 def test_checkpoints_are_read_by_page(tab, client):

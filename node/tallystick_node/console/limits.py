@@ -28,6 +28,12 @@ AGENT_ROWS: Final = 12
 AGENT_ITEMS: Final = 1000
 """Steps, questions, recorded reads and members of a state that the agent page reads, of each."""
 
+RECHECK_S: Final = 3.0
+"""Pause between two reads of an agent's checkpoints, and of the logs and contexts that it knew."""
+
+TIMELINE_AGE_S: Final = 30.0
+"""Time after which the timeline of an unchanged log is read again, since checkpoints may have been deleted."""
+
 TIMELINE_MARKS: Final = 200
 """Shapes in one lane of the timeline, and changes of the lease in their list. A shorter range has more detail."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any, Final
 
 from nicegui import events, ui
@@ -56,7 +57,7 @@ class Chart:
             icon_button("zoom_in", "Zoom in on the selected point", lambda: self._scale(1 / 4))
             icon_button("zoom_out", "Zoom out", lambda: self._scale(4))
             icon_button("fit_screen", "Show the whole log", lambda: self._set_zoom(None))
-        visit.follow(lambda: (visit.head, visit.selection, self._zoom), self._draw)
+        visit.follow(lambda: (visit.head, visit.selection, self._zoom), self._draw, every_s=limits.TIMELINE_AGE_S)
         self._box = ui.element().classes("ts-timeline")
         self._chart: ui.echart | None = None
         self._caption = muted("").classes("ts-small")
@@ -67,7 +68,7 @@ class Chart:
 
     def _set_zoom(self, zoom: Zoom | None, *, is_drawn: bool = False) -> None:
         self._zoom, self._is_zoom_drawn = zoom, is_drawn
-        self._visit.view.set_query(zoom=zoom and str(zoom))
+        self._visit.view.set_query(zoom=None if zoom is None else str(zoom))
         self._visit.changed()
 
     def _scale(self, factor: float) -> None:
@@ -98,11 +99,12 @@ class Chart:
     async def _draw(self, head: Head) -> None:
         self._follow_selection(head)
         shown = self._range(head)
-        if self._read is None or self._read[0] != (head, shown):
+        key = head, shown, time.monotonic() // limits.TIMELINE_AGE_S
+        if self._read is None or self._read[0] != key:
             timeline = await self._visit.agent.timeline(
                 first_seq=shown.first, last_seq=shown.last, samples=limits.TIMELINE_MARKS, limit=limits.TIMELINE_MARKS
             )
-            self._read = (head, shown), timeline
+            self._read = key, timeline
         axis = Zoom(min(head.oldest + 1, head.seq), head.seq)
         options = _options(marks_of(self._read[1], head), axis, self._lines())
         if not self._is_zoom_drawn or axis != self._axis:  # else the person may be moving it just now

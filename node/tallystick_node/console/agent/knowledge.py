@@ -38,7 +38,8 @@ class Knowledge:
 
     def add_older(self, observed: Observed | None, actor: str, seq: int) -> None:
         """Add reads that were recorded before all that were added."""
-        for source in (*observed.logs, *observed.contexts) if observed else ():
+        sources: list[Source] = [*observed.logs, *observed.contexts] if observed else []
+        for source in sources:
             key = key_of(source)
             if key[0].startswith("tallystick."):  # questions and pauses, which have no page
                 continue

@@ -113,7 +113,9 @@ class CheckpointList:
         self._before: tuple[str, ...] = ()
         """The last name of each page before this one."""
         self._last = ""
-        visit.follow(lambda: (visit.head, self._before, visit.seq) if is_shown() else None, self._draw)
+        visit.follow(
+            lambda: (visit.head, self._before, visit.seq) if is_shown() else None, self._draw, every_s=limits.RECHECK_S
+        )
         self._rows = Rows(visit.select, self._turn)
 
     def _turn(self, direction: int) -> None:

@@ -18,7 +18,7 @@ _LARGEST_CHUNK: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The extent of a log. It compares unequal after each event of the agent.
+    """The extent of a log. It changes with each event of the agent, but not if a checkpoint is deleted or pinned.
 
     Attributes:
         oldest: seq of the oldest state that is kept. The mutations after it are kept.

@@ -186,17 +186,18 @@ def _tabs(visit: Visit, parameter: str, parts: Mapping[str, Part]) -> None:
     """Draw tabs whose choice is a parameter of the address."""
     names = [name.lower() for name in parts]
     wanted = visit.view.query.get(parameter, "difference" if visit.selection.is_comparison else "")
-    with ui.tabs(value=wanted if wanted in names else names[0]).classes("ts-tabs") as tabs:
+    with ui.tabs().classes("ts-tabs") as tabs:
         tabs.props("dense align=left narrow-indicator breakpoint=0")
         for name in parts:
             ui.tab(name.lower(), name)
+    tabs.value = wanted if wanted in names else names[0]
 
     def on_change() -> None:
         visit.view.set_query(**{parameter: str(tabs.value)})
         visit.changed()
 
     def is_shown(name: str) -> bool:
-        return tabs.value == name
+        return str(tabs.value) == name
 
     tabs.on_value_change(on_change)
     with ui.tab_panels(tabs, value=tabs.value, animated=False).classes("ts-panels"):

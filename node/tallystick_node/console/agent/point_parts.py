@@ -25,7 +25,7 @@ from tallystick_node.console.widgets.notice import Notice
 from tallystick_node.console.widgets.text import Tone, heading, link, muted, text
 from tallystick_node.console.widgets.value import JsonValue
 
-_CHANGES_EVERY_S: Final = 3 * limits.REFRESH_S
+_DENIED_WORDS: Final[tuple[str, Tone]] = ("no right to read", "")
 _CHANGE_WORDS: Final[dict[ChangeKind | None, tuple[str, Tone]]] = {
     None: ("unchanged", "good"),
     ChangeKind.MORE: ("changed since", "warn"),
@@ -153,7 +153,7 @@ class KnowledgePart:
         self._visit, self._pages = visit, Pages()
         self._known: tuple[object, Knowledge] | None = None
         muted("Other logs and contexts that the writers of this log had read by then.")
-        visit.follow(lambda: visit.point if is_shown() else None, self._draw, every_s=_CHANGES_EVERY_S)
+        visit.follow(lambda: visit.point if is_shown() else None, self._draw, every_s=limits.RECHECK_S)
         self._rows = Rows(visit.select, self._turn)
 
     def _turn(self, direction: int) -> None:
@@ -175,7 +175,7 @@ class KnowledgePart:
 
     def _row(self, read: Read, since: Since) -> Row:
         source, namespace = read.source, self._visit.view.namespace
-        words, tone = ("no right to read", "") if since.is_denied else _CHANGE_WORDS[since.kind]
+        words, tone = _DENIED_WORDS if since.is_denied else _CHANGE_WORDS[since.kind]
         note = f"Recorded at seq {read.seq:,}" + (f" by {formats.line(read.actor)}" if read.actor else "")
         if isinstance(source, ObservedLog):
             branch = "" if source.branch == "main" else f" (branch {source.branch})"
@@ -225,7 +225,7 @@ class WritersPart:
         writers = await read_writers(visit.agent, point.seq, point.oldest, await visit.state(point), self._path)
         if self._writers is None or self._writers.path != writers.path:
             with self._trail.clear().props("tabindex=-1"):
-                muted("The last mutation that wrote each part of")
+                muted("Last writers of the parts of")
                 for depth, key in enumerate(("the state", *writers.path)):
                     button = ui.button(
                         formats.line(key, 30) or '""', on_click=partial(self._open, writers.path[:depth])

@@ -44,7 +44,7 @@ async def read_outcome(agent: Agent, step: TimelineStep, head: Head) -> str:
         return ""
     error = member(ended, "error")
     if isinstance(error, dict):
-        return formats.line(f"{error.get('type')}: {error.get('message')}")
+        return formats.line(f"{error.get('type')!s}: {error.get('message')!s}")
     return formats.brief(member(ended, "result"))
 
 
