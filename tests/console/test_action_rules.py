@@ -151,7 +151,7 @@ async def test_a_rollback_that_is_sent_again_happens_once(cluster, client):
     await agent.save({"n": 3})  # so the same changes would fit again
     assert await send() == 4
     log = [each async for each in agent.log()]
-    assert (len(log), log[3].cause, log[3].takes_back) == (5, "console:rollback to seq 1", SeqRange(2, 3))
+    assert (len(log), log[3].cause, log[3].mutation.takes_back) == (5, "console:rollback to seq 1", SeqRange(2, 3))
 
 
 @with_client

@@ -51,13 +51,10 @@ def _draw_form(dialog: ActionDialog, form: Form, schema: JSON) -> Callable[[], J
 
 
 def _draw_choices(dialog: ActionDialog, choices: tuple[JSON, ...]) -> Callable[[], JSON]:
-    are_words = all(isinstance(each, str) and each.strip() for each in choices)  # else "1" and 1 would look alike
-    show = (
-        (lambda each: formats.line(each, limits.TEXT_CHARS))
-        if are_words
-        else partial(formats.brief, max_chars=limits.TEXT_CHARS)
-    )
-    options = dialog.options("Answer", [show(each) for each in choices])
+    labels = [formats.line(each, limits.TEXT_CHARS) for each in choices if isinstance(each, str) and each.strip()]
+    if len(labels) < len(choices):  # as JSON, or "1" and 1 would look alike
+        labels = [formats.brief(each, limits.TEXT_CHARS) for each in choices]
+    options = dialog.options("Answer", labels)
 
     def chosen() -> JSON:
         if options.value is None:

@@ -65,7 +65,7 @@ class ActionDialog:
                 self._cancel = ui.button("Cancel", on_click=self._dialog.close).props("flat")
                 self._buttons = ui.element().classes("ts-row")
         self._status.visible = False
-        self._dialog.on_value_change(lambda event: event.value or self._stop())
+        self._dialog.on_value_change(lambda event: None if event.value else self._stop())
         self._dialog.on("hide", lambda: self._delete(holder))  # only then has the focus returned
 
     async def run(self, action: Callable[[ActionDialog], Awaitable[str]]) -> None:

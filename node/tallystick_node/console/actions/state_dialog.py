@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from nicegui import ui
 
@@ -18,8 +18,6 @@ from tallystick_node.console.actions.dialog import ActionDialog, name_of
 from tallystick_node.console.actions.refusal import NotSent, parse
 from tallystick_node.console.widgets.difference import difference
 from tallystick_node.console.widgets.text import muted, text
-
-T = TypeVar("T")
 
 _PAUSE: Final = "A running agent is paused between two steps for the write, and continues with the new state."
 _MOVED: Final = (
@@ -96,31 +94,29 @@ async def _review(
 ) -> int | None:
     """Return the seq of the write; None if the person goes back to the editor."""
     keep: Keep | None = None
+
+    async def back() -> None:
+        return None
+
+    async def choose(side: Keep) -> Plan:
+        nonlocal keep
+        keep = side
+        return await plan(side)
+
     while True:
         with dialog.body.clear():
             _draw_plan(shown, keep)
+        choices: dict[str, Callable[[], Awaitable[int | Plan | None]]] = {"Back": back}
         if shown.is_open:
-            keep = await dialog.ask(
-                {
-                    "Back": partial(_just, None),
-                    "Keep stored": partial(_just, "stored"),
-                    "Use mine": partial(_just, "mine"),
-                }
-            )
-            if keep is None:
-                return None
-            shown = await plan(keep)
-            continue
-        save = partial(_send, dialog, agent, Change(partial(plan, keep)), shown)
-        sent = await dialog.ask({"Back": partial(_just, None), **({"Save": save} if shown.changes else {})})
-        if not isinstance(sent, Plan):
-            return sent
-        shown = sent
-        dialog.notice.show(_MOVED)
-
-
-async def _just(value: T) -> T:
-    return value
+            choices |= {"Keep stored": partial(choose, "stored"), "Use mine": partial(choose, "mine")}
+        elif shown.changes:
+            choices["Save"] = partial(_send, dialog, agent, Change(partial(plan, keep)), shown)
+        result = await dialog.ask(choices)
+        if not isinstance(result, Plan):
+            return result
+        if not shown.is_open:
+            dialog.notice.show(_MOVED)
+        shown = result
 
 
 def _draw_plan(plan: Plan, keep: Keep | None) -> None:
