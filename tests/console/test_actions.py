@@ -139,6 +139,7 @@ def test_a_pause_outlasts_its_page_and_an_edit_keeps_all_other_values(tab, clien
         button(page, "Pause").press("Enter")
         expect(page.get_by_role("dialog")).to_contain_text("Closing this tab does not end it.")
         page.keyboard.press("Escape")
+        expect(page.get_by_role("dialog")).to_have_count(0)
         expect(button(page, "Pause")).to_be_focused()
         finish(begin(page, "Pause"), "Pause")
         paused = agent.read()
@@ -254,7 +255,7 @@ def test_a_large_state_is_edited_in_parts_and_exported(tab, client, tmp_path):
     assert download.value.suggested_filename == "team-worker.tallylog"
     download.value.save_as(tmp_path / "export")
     command = [sys.executable, "-m", "tallystick_node.cli", "verify", "export", tmp_path / "export"]
-    assert "team/worker" in subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    assert ": valid;" in subprocess.run(command, check=True, capture_output=True, text=True).stdout
     assert tab.context.request.get(download.value.url).status == 404
 
 
