@@ -110,4 +110,4 @@ async def settle(agent: Agent, step: Step, dialog: ActionDialog) -> str:
         await sender.send(await dialog.pause(agent) if is_held else agent, value)
         return done
 
-    return f"The step {step.name} is {await dialog.ask({'Settle': send})}."
+    return f"Settled {step.name} as {await dialog.ask({'Settle': send})}."

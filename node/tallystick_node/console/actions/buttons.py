@@ -51,9 +51,7 @@ def settle_button(view: View, agent: Agent, step: Step) -> None:
 
 
 def _button(view: View, label: str, action: _Action) -> ui.button:
-    return ui.button(label, on_click=lambda: open_dialog(view, action)).props(
-        'outline dense no-wrap padding="2px 12px"'
-    )
+    return ui.button(label, on_click=lambda: open_dialog(view, action)).props('outline dense no-wrap padding="2px 8px"')
 
 
 def _pause_button(view: View, agent: Agent) -> None:

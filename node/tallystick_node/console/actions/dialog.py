@@ -28,6 +28,15 @@ _SINGLE_CLICK: Final = "(event) => { if (!(event.detail > 1)) emit() }"
 """The second click of a double click could hit a button that the first one has just brought up."""
 
 _UNDECIDED: Final = "The nodes did not confirm this, so it may have happened. Send it again: it happens at most once."
+_ADVICE: Final = {
+    Reason.LEASE_HELD: "Try again later.",
+    Reason.SCHEMA_VIOLATION: "Correct the value.",
+    Reason.BRANCH_EXISTS: "Choose another name.",
+    Reason.INVALID_NAME: "Choose another name.",
+    Reason.TOO_LARGE: "Make smaller changes, or fork in place of a rollback.",
+}
+"""In place of the client's advice, which is for programs."""
+
 _busy_views: Final[weakref.WeakSet[View]] = weakref.WeakSet()
 
 
@@ -102,6 +111,7 @@ class ActionDialog:
         """Draw choices. The value is the index of the chosen one."""
         made = ui.radio(dict(enumerate(choices)), value=chosen).props("dense").classes("q-gutter-y-sm")
         made.props["aria-label"] = label
+        made.on_value_change(self.notice.clear)
         self._inputs.append(made)
         return made
 
@@ -111,20 +121,22 @@ class ActionDialog:
         After `Undecided`, only the same can be sent again.
         """
         self._cancel.text = "Cancel" if choices else "Close"
+        is_undecided = False
         while True:
             label = await self._click(list(choices))
             self.notice.clear()
+            self._enable_inputs(enabled=False)  # they then ignore the browser, so a retry sends the same
             try:
                 with self._working("Working…", may_close=False):
                     return await choices[label]()
             except Undecided:
                 choices = {"Send again": choices[label]}
                 self._cancel.text = "Close"
-                for each in self._inputs:
-                    each.enabled = False  # it then ignores what the browser sends
+                is_undecided = True
                 self.notice.show(_UNDECIDED)
             except TallystickError as error:
                 self._show(error)
+                self._enable_inputs(enabled=not is_undecided)
 
     async def pause(self, agent: Agent) -> Agent:
         """Pause an agent until the dialog closes, and return the object that can write."""
@@ -166,11 +178,16 @@ class ActionDialog:
             button.disable()
         return label
 
+    def _enable_inputs(self, *, enabled: bool) -> None:
+        self._inputs = [each for each in self._inputs if not each.is_deleted]
+        for each in self._inputs:
+            each.enabled = enabled
+
     def _show(self, error: TallystickError) -> None:
         if isinstance(error, NotSent):
             self.notice.show(error.message)
-        elif error.reason is Reason.LEASE_HELD:
-            self.notice.show(f"Nothing was sent: {error.message}. Try again later.")
+        elif error.reason in _ADVICE:
+            self.notice.show(f"{error.message[:1].upper()}{error.message[1:].rstrip('.')}. {_ADVICE[error.reason]}")
         else:
             self.notice.show(error)
 

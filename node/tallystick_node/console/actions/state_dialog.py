@@ -121,7 +121,7 @@ async def _review(
 
 def _draw_plan(plan: Plan, keep: Keep | None) -> None:
     if plan.is_open:
-        text("These values changed while you edited them. Choose which count; you see the difference next.")
+        text("These values changed while you edited them. Choose which to keep. You see the difference next.")
         _draw_conflicts(plan.conflicts)
         return
     text("Appends these changes to the log." if plan.changes else "There is nothing left to save.")
