@@ -7,7 +7,6 @@ import json
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -20,7 +19,7 @@ from tallystick._model.listings import PAUSES
 from tallystick.testing import LocalCluster
 from tallystick_node.console import paths
 from tests.console.demo_data import REPLY_SCHEMA
-from tests.console.harness import DEADLINE_S, HOSTILE, HOSTILE_SHOWN, Console, Tab
+from tests.console.harness import DEADLINE_S, HOSTILE, HOSTILE_SHOWN, Console, Tab, until
 
 
 @tallystick.step()
@@ -49,13 +48,6 @@ def counting(client, name, **more):
         finally:
             done.set()
         run.result(DEADLINE_S)
-
-
-def until(condition):
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def continues(agent):

@@ -13,6 +13,7 @@ from fastapi import FastAPI
 from nicegui import ui
 
 from tallystick_node.console import theme
+from tallystick_node.console.actions import downloads
 from tallystick_node.console.browser import opened_in_browser
 from tallystick_node.console.clients import Clients
 from tallystick_node.console.guard import Guard
@@ -40,6 +41,8 @@ async def serve(
     """
     app = FastAPI(openapi_url=None)
     guard = Guard(app, *listener.getsockname())
+    # Not a route of NiceGUI, whose middleware would end a failed download as if it were complete.
+    app.add_api_route(f"{guard.prefix}{downloads.PATH}/{{ticket}}", downloads.DOWNLOADS.fetch)
     ui.run_with(
         app,
         root=lambda: draw_layout(clients, settings),

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from nicegui import app, ui
+from nicegui import ui
 
 from tallystick import Agent, Consistency, Step
 from tallystick.history.export import is_cluster_encrypted
@@ -15,9 +13,6 @@ from tallystick_node.console.actions.pauses import PERSON
 from tallystick_node.console.actions.refusal import parse
 from tallystick_node.console.actions.writes import Fork, Settlement, failure
 from tallystick_node.console.widgets.text import muted, text
-
-_DOWNLOADS: Final = downloads.Downloads()
-app.add_api_route(downloads.PATH + "/{ticket}", _DOWNLOADS.fetch)
 
 
 async def pause(agent: Agent, dialog: ActionDialog) -> str:
@@ -78,7 +73,9 @@ async def export(agent: Agent, dialog: ActionDialog) -> str:
 
     async def send() -> int:
         dialog.set_status("Downloading. It continues if you close this dialog.", may_close=True)
-        return await _DOWNLOADS.offer(dialog.view.clients, agent, lambda path: ui.download.from_url(path, name))
+        return await downloads.DOWNLOADS.offer(
+            dialog.view.clients, agent, lambda path: ui.download.from_url(path, name)
+        )
 
     return f"Exported {name}, {formats.size(await dialog.ask({'Download': send}))}."
 

@@ -97,3 +97,6 @@ class Downloads:
     async def fetch(self, ticket: str) -> Response:
         """Answer the browser's request."""
         return self._offered.pop(ticket, None) or PlainTextResponse("Choose Export again.\n", status_code=404)
+
+
+DOWNLOADS: Final = Downloads()
