@@ -102,7 +102,7 @@ def test_a_part_of_a_large_state_is_edited():
 
 
 @with_client
-async def test_an_edit_is_merged_and_conflicts_wait_for_a_choice(_, client):
+async def test_an_edit_is_merged_and_conflicts_wait_for_a_choice(cluster, client):
     agent = client.agent("a")
     await agent.save({"limit": 1, "n": 1, "other": 1})
     base = await agent.read()
@@ -125,7 +125,7 @@ async def test_an_edit_is_merged_and_conflicts_wait_for_a_choice(_, client):
 
 
 @with_client
-async def test_a_write_just_after_the_plan_is_not_overwritten(_, client):
+async def test_a_write_just_after_the_plan_is_not_overwritten(cluster, client):
     agent = client.agent("a")
     for n in (1, 2):
         await agent.save({"n": n})
@@ -155,7 +155,7 @@ async def test_a_rollback_that_is_sent_again_happens_once(cluster, client):
 
 
 @with_client
-async def test_a_state_of_an_older_schema_is_not_written(_, client):
+async def test_a_state_of_an_older_schema_is_not_written(cluster, client):
     agent = client.agent("a")
     await client.schemas.register("state of a", {"type": "object"}, version=1)
     await agent.append(ops.set("/eur", 1), schema_version=1)
@@ -200,7 +200,7 @@ async def test_only_the_attempt_that_was_shown_is_settled_and_once(cluster, clie
 
 
 @with_client
-async def test_only_the_question_that_was_shown_is_answered_and_once(_, client):
+async def test_only_the_question_that_was_shown_is_answered_and_once(cluster, client):
     async def ask(words):
         with pytest.raises(TimeoutError):
             await client.agent("a").ask(words, id="q", timeout_s=0)
