@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import uuid
+from unittest import mock
 
 import pytest
 from anyio.from_thread import start_blocking_portal
 
 from tallystick import Conflict, Invalid, SeqRange, StaleOwner, Undecided, ops
+from tallystick._model.digests import digest_of
+from tallystick._model.listings import PAUSES
 from tallystick.json_text import from_text, to_text
 from tallystick.testing import LocalCluster
 from tallystick_node.console import limits
@@ -236,3 +239,22 @@ async def test_a_pause_lasts_while_it_has_an_owner(cluster, client):
             await client.agent("a").pause(wait_s=0).__aenter__()
         await pauses.close()
         await agent.save({"n": 2})
+
+
+@with_client
+async def test_a_pause_that_ran_out_is_reported_and_asked_for_again(cluster, client):
+    agent, pauses = client.agent("a"), Pauses()
+    async with Clients(functools.partial(cluster.connect, timeout_s=30), client.namespace) as clients:
+        first = await pauses.acquire(clients, agent, PERSON)
+        assert not pauses.is_lost(agent)
+        request = client.agent(f"{PAUSES}{digest_of(['a', 'main'])}/asked")
+        await request.release_lease((await request.describe_lease()).epoch)
+        async with asyncio.timeout(60):
+            while not pauses.is_lost(agent):  # noqa: ASYNC110 - the next renewal finds it
+                await asyncio.sleep(0.05)
+        second = await pauses.acquire(clients, agent, PERSON)
+        assert second is not first
+        await second.save({"n": 1})
+        with mock.patch.object(limits, "PAUSES", 1), pytest.raises(NotSent, match="limit"):
+            await pauses.acquire(clients, client.agent("b"), PERSON)
+        await pauses.close()
