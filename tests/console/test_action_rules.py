@@ -37,7 +37,10 @@ def with_client(test):
 
         async def call():
             async with cluster.connect(f"t-{uuid.uuid4().hex[:8]}", timeout_s=30) as client:
-                await test(cluster, client)
+                try:
+                    await test(cluster, client)
+                except pytest.fail.Exception as failed:  # not an `Exception`, so it would end the loop of all tests
+                    raise AssertionError(failed.msg) from failed
 
         portal.call(call)
 
