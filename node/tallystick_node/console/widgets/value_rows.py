@@ -46,7 +46,7 @@ class ValueRows:
 
     def _children(self, parent: str, value: dict[str, JSON] | list[JSON], level: int) -> list[Row]:
         members = value.items() if isinstance(value, dict) else enumerate(value)
-        rows = []
+        rows: list[Row] = []
         for key, member in itertools.islice(members, self._shown.get(parent, limits.VALUE_CHILDREN)):
             if self._left <= 0:
                 rest = f"{len(value) - len(rows):,} more; at most {limits.VALUE_ROWS:,} rows are shown"
