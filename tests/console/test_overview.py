@@ -52,7 +52,7 @@ def test_filters_work_by_keyboard_and_back_returns_to_them(tab, demo):
     expect(page.get_by_label("Agent name begins with")).to_have_value("ops/")
     expect(names(page)).to_have_text(["ops/backup-check"])
     names(page).press("Enter")
-    expect(page.get_by_role("heading", level=1)).to_contain_text("ops/backup-check")
+    expect(page).to_have_url(tab.base + paths.agent_path(demo, "ops/backup-check"))
     page.go_back()
     expect(names(page)).to_have_text(["ops/backup-check"])
     expect(tile(page, "Stopped")).to_have_attribute("aria-pressed", "true")

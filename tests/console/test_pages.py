@@ -9,7 +9,7 @@ from tests.console.harness import until
 def test_links_back_reload_and_the_choice_of_colours_keep_their_place(tab, demo):
     page = tab.open(paths.overview_path(demo))
     page.get_by_role("link", name="planner", exact=True).press("Enter")
-    expect(page.get_by_role("heading", level=1)).to_contain_text("planner")
+    expect(page).to_have_url(tab.base + paths.agent_path(demo, "planner"))
     expect(page.locator(".ts-page")).to_be_focused()
     page.get_by_label("Switch between light and dark").click()
     page.reload()
