@@ -17,6 +17,8 @@ from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
 
+from tallystick.testing import SimCluster
+
 DEADLINE_S = 60
 COMMAND = (sys.executable, "-m", "tallystick_node.cli", "console")
 HOSTILE = "<img src=x onerror=\"console.error('ran')\"> {{ 6 * 7 }} ${1} `</script> '\\ \u202egnp.exe \x1b[31m"
@@ -45,6 +47,16 @@ def on_thread(function):
     """Call a function that runs an event loop. Playwright's loop occupies the main thread."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(function).result()
+
+
+def simulate(scenario):
+    """Run `async def scenario(cluster)` with one simulated node, in virtual time."""
+
+    def run():
+        with SimCluster(nodes=1, seed=1) as cluster:
+            cluster.run(scenario)
+
+    on_thread(run)
 
 
 class Console:

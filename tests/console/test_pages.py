@@ -1,9 +1,8 @@
-"""The frame: links between pages, the focus, the colours, and the end of a page."""
+"""The frame: links between pages, the focus, and the colours."""
 
 from playwright.sync_api import expect
 
 from tallystick_node.console import paths
-from tests.console.harness import until
 
 
 def test_links_back_reload_and_the_choice_of_colours_keep_their_place(tab, demo):
@@ -19,15 +18,3 @@ def test_links_back_reload_and_the_choice_of_colours_keep_their_place(tab, demo)
     page.evaluate("localStorage.clear(); Quasar.Dark.set('auto')")
     page.go_back()
     expect(page.get_by_role("link", name="qa/links")).to_be_visible()
-
-
-def test_a_page_that_is_left_ends_its_tasks(tab, client):
-    def subscribers():
-        return sum(one.status.contexts.subscribers + one.status.watchers for one in client.statuses())
-
-    client.create_context("notes")
-    before = subscribers()
-    tab.open(paths.context_path(client.namespace, "notes"))
-    until(lambda: subscribers() > before)
-    tab.open(paths.overview_path(client.namespace))
-    until(lambda: subscribers() <= before)

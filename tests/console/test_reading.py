@@ -6,20 +6,11 @@ import grpc
 import pytest
 
 from tallystick import Activity, TallystickError, ops
-from tallystick.testing import SimCluster
 from tallystick_node.api.reads import ReadServicer
 from tallystick_node.console import limits
 from tallystick_node.console.clients import Clients
 from tallystick_node.console.overview.agent_list import read_agents
-from tests.console.harness import on_thread
-
-
-def simulate(scenario):
-    def run():
-        with SimCluster(nodes=1, seed=1) as cluster:
-            cluster.run(scenario)
-
-    on_thread(run)
+from tests.console.harness import simulate
 
 
 def test_older_nodes_give_pages_without_states(monkeypatch):

@@ -363,7 +363,8 @@ def test_a_limit_gives_the_oldest_open_questions() -> None:
 def test_a_log_that_holds_no_question_hides_no_other() -> None:
     async def scenario(client: Client) -> None:
         good = Question("good", "a", "main", "", "May I?").to_json()
-        for number, stored in enumerate((good, {"id": "1"}, good | {"agent": 7}, good | {"asked_unix_ms": "now"})):
+        changes = ({"agent": 7}, {"asked_unix_ms": "now"}, {"asked_unix_ms": 2**62})
+        for number, stored in enumerate((good, {"id": "1"}, *(good | change for change in changes))):
             await client.agent(questions.question_log("a", str(number))).append(ops.set("/question", stored))
         assert [question.id for question in await listed(client)] == ["good"]
 

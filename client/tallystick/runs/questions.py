@@ -35,6 +35,7 @@ ID_CHARS: Final = 150
 
 _QUESTION: Final = "question"
 _ANSWER: Final = "answer"
+_LAST_UNIX_MS: Final = 253_370_764_800_000  # the year 9999, the last one of `datetime`
 
 
 class Questions:
@@ -244,7 +245,10 @@ def stored_question(state: Mapping[str, JSON]) -> Question | None:
 
 def _question_of(stored: JSON) -> Question | None:
     """Return None for other values: nodes don't check them, and one must not hide the questions of all agents."""
-    if not isinstance(stored, dict) or "value" not in stored or type(stored.get("asked_unix_ms", 0)) is not int:
+    if not isinstance(stored, dict) or "value" not in stored:
+        return None
+    asked = stored.get("asked_unix_ms", 0)
+    if type(asked) is not int or not 0 <= asked < _LAST_UNIX_MS:
         return None
     has_names = all(isinstance(stored.get(field), str) for field in ("id", "agent", "branch", "run"))
     return Question.from_json(stored) if has_names else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 from tallystick import JSON, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
 from tallystick_node.console import limits
 
+_RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")
 _SIZE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 _AGE_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 
@@ -71,6 +73,11 @@ def _pieces(value: JSON, max_chars: int) -> Iterator[str]:
         yield line(quoted, len(quoted))
     else:
         yield json.dumps(value)
+
+
+def holder(name: str, max_chars: int = limits.LINE_CHARS) -> str:
+    """Return the holder of a lease without the random end that makes it unique."""
+    return line(_RANDOM_END.sub("", name), max_chars)
 
 
 def count(number: int, noun: str) -> str:

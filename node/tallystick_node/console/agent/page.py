@@ -102,7 +102,7 @@ def _status(visit: Visit) -> None:
         with lease.clear():
             if head.lease.change in (LeaseChange.ACQUIRED, LeaseChange.EXPIRED):
                 tag("lease held", "good") if head.lease.is_held else tag("lease expired", "bad")
-                muted(f"{formats.line(head.lease.holder, 60)}, since {formats.clock(head.lease.since)}")
+                muted(f"{formats.holder(head.lease.holder, 60)}, since {formats.clock(head.lease.since)}")
 
     visit.follow(lambda: visit.head and (visit.head.lease, [each.name for each in visit.head.branches]), draw)
 
@@ -122,7 +122,8 @@ def _questions(visit: Visit) -> None:
     async def read() -> None:
         if visit.is_failing:
             return
-        questions = await take(visit.view.client.questions(agent=visit.agent.name), limits.AGENT_ITEMS)
+        oldest = visit.view.client.questions(agent=visit.agent.name, limit=limits.AGENT_ITEMS)
+        questions = await take(oldest, limits.AGENT_ITEMS)
         pages.show(rows, [row(each) for each in questions[pages.window(len(questions))]], len(questions), empty="")
         box.visible = bool(questions)
 

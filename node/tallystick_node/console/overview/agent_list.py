@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -10,13 +9,12 @@ from typing import Final
 
 from tallystick import Activity, AgentSummary, Client, Reason, StopReason, Unavailable
 from tallystick_node.console import limits
-from tallystick_node.console.formats import ago, clock, count, line
+from tallystick_node.console.formats import ago, clock, count, holder
 from tallystick_node.console.overview.first_items import first_items
 
 TONES: Final = {Activity.WAITING: "ts-warn", Activity.WORKING: "ts-good", Activity.STOPPED: "ts-bad", Activity.IDLE: ""}
 """The class of each state, in the order in which they are shown."""
 
-_RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")
 _STOP_REASONS: Final = {
     StopReason.PAUSED: "paused",
     StopReason.UNKNOWN_OUTCOME: "a step's outcome is unknown",
@@ -31,6 +29,7 @@ class AgentPage:
     """A page of agents.
 
     Attributes:
+        rows: `list` names the tab of the agent's page that shows why it stopped.
         counts: None if the nodes are too old to count; the rows then have no state.
         next_after: the start of the next page; "" if this is the last.
         is_complete: False while the node is still counting.
@@ -50,7 +49,11 @@ async def read_agents(client: Client, state: Activity | None, prefix: str, after
         if error.reason is not Reason.BEHIND:
             raise
         return await _read_from_older_nodes(client, prefix, after)
-    rows = [_row(each.name, each.activity, each.seq, each.time, _detail(each)) for each in found.agents]
+    rows = [
+        _row(each.name, each.activity, each.seq, each.time, _detail(each))
+        | ({"list": "steps"} if each.stop_reason in (StopReason.UNKNOWN_OUTCOME, StopReason.STEP_FAILED) else {})
+        for each in found.agents
+    ]
     return AgentPage(rows, found.counts, found.next_after, found.is_complete)
 
 
@@ -75,9 +78,8 @@ def _detail(agent: AgentSummary) -> str:
     return _held_by(agent.holder) if agent.stop_reason is None else _STOP_REASONS[agent.stop_reason]
 
 
-def _held_by(holder: str) -> str:
-    """Name a holder without the random end that clients add to make it unique."""
-    return f"held by {line(_RANDOM_END.sub('', holder))}" if holder else ""
+def _held_by(name: str) -> str:
+    return f"held by {holder(name)}" if name else ""
 
 
 def _row(name: str, state: Activity | None, seq: int, time: datetime | None, detail: str) -> dict[str, str]:

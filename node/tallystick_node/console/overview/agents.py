@@ -124,7 +124,10 @@ class AgentsCard:
 
     def _show_rows(self, page: AgentPage) -> None:
         view = self._view
-        rows = [{**row, "href": view.href(paths.agent_path(view.namespace, row["name"]))} for row in page.rows]
+        rows = [
+            {**row, "href": view.href(paths.agent_path(view.namespace, row["name"], list=row.get("list")))}
+            for row in page.rows
+        ]
         if rows != self._table.rows:
             self._table.rows = rows
         self._table.visible, self._remark.visible = bool(rows), not rows and page.is_complete

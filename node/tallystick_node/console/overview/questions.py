@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-
 from nicegui import ui
 
 from tallystick import Question
@@ -57,7 +55,6 @@ class QuestionsCard:
                 answer_button(self._view, question)
 
     def _show_age(self, question: Question) -> None:
-        with contextlib.suppress(OverflowError, ValueError, OSError):  # the asking program wrote the time
-            label = self._ages[question.key]
-            label.text = f"asked {ago(question.asked)}"
-            label.props["title"] = clock(question.asked)
+        label = self._ages[question.key]
+        label.text = f"asked {ago(question.asked)}"
+        label.props["title"] = clock(question.asked)

@@ -1,8 +1,7 @@
-"""Stored text, times, headings and cards."""
+"""Stored text, headings and cards."""
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Literal
 
 from nicegui import ui
@@ -31,13 +30,6 @@ def link(stored: str, path: str) -> ui.link:
 def tag(words: str, tone: Tone = "") -> ui.label:
     """Draw a word or two on a coloured ground."""
     return ui.label(formats.line(words)).classes(f"ts-tag ts-{tone}" if tone else "ts-tag")
-
-
-def time_ago(time: datetime) -> ui.label:
-    """Draw the age of a time, as of now. The pointer shows the exact time."""
-    label = ui.label(formats.ago(time)).classes("ts-muted text-no-wrap")
-    label.props["title"] = formats.clock(time)
-    return label
 
 
 def title(stored: str) -> TextElement:
