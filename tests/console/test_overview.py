@@ -181,7 +181,7 @@ def test_with_few_rights_each_part_shows_what_it_may_and_recovers_after_an_outag
             cluster.start("a")
             expect(part(page, "Agents").get_by_role("alert")).to_be_hidden()
 
-            page.get_by_role("navigation", name="Other namespaces").get_by_role("link", name="desk").click()
+            page = tab.open(paths.overview_path("desk"))
             expect(part(page, "Open questions").get_by_role("link")).to_have_text(["ann/mail", "bob/mail"])
             expect(part(page, "Agents").get_by_role("alert")).to_contain_text("Not allowed")
             tab.screenshots("overview-answer-only")

@@ -59,6 +59,7 @@ class View:
         self.clients = clients
         self.client = clients.acquire(self.namespace)
         self._arguments = arguments
+        self._is_closed = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._on_close: list[Callable[[], object]] = [lambda: clients.release(self.namespace)]
         self.root = _Root(self._close).classes("ts-page")
@@ -66,7 +67,7 @@ class View:
     @property
     def is_closed(self) -> bool:
         """Whether the page was left, or its tab closed."""
-        return self.root.is_deleted
+        return self._is_closed
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[Any]:
         """Run a coroutine until it ends or the page is left. It draws into the current container."""
@@ -108,6 +109,7 @@ class View:
         self.root.client.run_javascript(f"history.replaceState({{page: {path}}}, '', window.path_prefix + {path})")
 
     def _close(self) -> None:
+        self._is_closed = True
         for task in self._tasks:
             task.cancel()
         while self._on_close:
