@@ -82,6 +82,7 @@ async def test_backups_with_a_key_in_vault_outlast_changes_of_all_keys(tmp_path,
     assert not await is_in_backup(secret, tmp_path / "again.tar", f"--encryption-key={newer.setting}")
 
 
+@pytest.mark.long
 async def test_nodes_that_were_replaced_or_joined_by_themselves_are_encrypted_and_erase(tmp_path, keys):
     secret = new_secret()
     cluster = keys.cluster(tmp_path, contexts=False, flags=["--auto-join"])
