@@ -100,6 +100,21 @@ class Claiming(RuleBasedStateMachine):
         self.claims[program].append(claim)
 
 
+def test_a_late_answer_to_a_renewal_does_not_revive_a_replaced_claim() -> None:
+    state = Claiming()
+    state.claim(program=1, ttl_s=1.0)
+    state.go_on(steps=2, which=0)
+    state.pass_time(seconds=1.0)
+    state.renew(back=1, program=1, ttl_s=1.0)
+    state.renew(back=1, program=1, ttl_s=1.0)
+    state.claim(program=1, ttl_s=1.0)
+    state.renew(back=1, program=1, ttl_s=1.0)
+    state.go_on(steps=2, which=3)
+    state.go_on(steps=2, which=2)
+    state.teardown()
+    assert [(claim.epoch, claim.is_held) for claim in state.claims[1]] == [(1, False), (3, True)]
+
+
 TestClaiming = Claiming.TestCase
 TestClaiming.settings = settings(
     max_examples=80, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]

@@ -26,6 +26,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, NoReturn, Protocol, Self
+from weakref import WeakValueDictionary
 
 from tallystick import ops
 from tallystick._model.json import JSON, JSONLike, pointer
@@ -221,6 +222,8 @@ class Claims:
         self._holder = holder
         self._held: dict[str, Claim | Attempt] = {}
         """Claims held by this program, and running attempts, by task."""
+        self._newest: WeakValueDictionary[str, Claim] = WeakValueDictionary()
+        """The newest claim of each task, also if it has expired."""
 
     async def claim_or_release(self, task: str, ttl_s: float, timeout_s: float | None) -> Claim:
         """Claim a task; see `BoardView.claim`. If the caller is cancelled, the claim is released."""
@@ -251,6 +254,10 @@ class Claims:
             raise
         if self._held.get(task) is attempt:  # else it was claimed again after this caller was cancelled
             self._held[task] = claim
+        older = self._newest.setdefault(task, claim)
+        if older.epoch < claim.epoch:
+            older.end()  # the late answer to a renewal must not revive it
+            self._newest[task] = claim
         return claim
 
     async def renew(self, claim: Claim, ttl_s: float, timeout_s: float | None) -> None:
