@@ -111,7 +111,8 @@ class Chart:
             shown = self._range(head)
             for control in options["dataZoom"]:
                 control |= {"startValue": shown.first - 0.5, "endValue": shown.last + 0.5}
-        self._axis, self._is_zoom_drawn = axis, True
+        # Later options have the range again: the browser gets only the last of two quick updates.
+        self._axis, self._is_zoom_drawn = axis, False
         self._show(options)
         self._caption.text = caption(self._read[1])
 
