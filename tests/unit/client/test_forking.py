@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 from tallystick._forking import ForkedProcess, start_forked
+from tallystick.testing.ports import FreeAddresses
 
 WITHIN_S = 30.0
+_ADDRESSES = FreeAddresses()
 
 
 def _start(log: Path, *arguments: str, **environment: str) -> ForkedProcess:
@@ -26,7 +28,7 @@ def _serve(folder: Path, **environment: str) -> ForkedProcess:
     """A node that says that it has started."""
     log = folder / "log"
     flags = ("--node-id=a", f"--data-folder={folder / 'a'}", "--no-contexts")
-    addresses = ("--client-address=127.0.0.1:9471", "--peer-address=127.0.0.1:9472")
+    addresses = (f"--client-address={next(_ADDRESSES)}", f"--peer-address={next(_ADDRESSES)}")
     process = _start(log, "serve", *flags, *addresses, **environment)
     _until(lambda: "node started" in log.read_text() or process.poll() is not None)
     assert process.poll() is None, log.read_text()
