@@ -6,10 +6,10 @@ import enum
 import shlex
 from typing import Final, NamedTuple
 
-from tallystick.errors import Denied, Invalid
+from tallystick.errors import Denied
 from tallystick_node.access.permissions import Kind, Permissions
 from tallystick_node.access.rules import Right
-from tallystick_node.core.names import check_name
+from tallystick_node.core.names import is_name
 
 _SHOWN_CHARS: Final = 256
 
@@ -93,12 +93,12 @@ def grant_command(who: str, need: Need) -> str:
     if need.reach is Reach.NAMESPACE and not need.namespace:
         arguments.append("*")
     elif need.reach is not Reach.CLUSTER:
-        if not _is_name(need.namespace):
+        if not is_name(need.namespace):
             return ""
         arguments.append(need.namespace)
     if need.reach in (Reach.NAME, Reach.PREFIX):
         is_all = need.reach is Reach.PREFIX and not need.name
-        if not (is_all or _is_name(need.name)):
+        if not (is_all or is_name(need.name)):
             return ""
         options = [f"--{need.kind}", need.pattern]
     words = [*options, "--", *arguments] if who.startswith("-") else [*arguments, *options]
@@ -117,11 +117,3 @@ def _place(need: Need) -> str:
             return f"to all {need.kind}s {need.pattern!r} in namespace {need.namespace!r}"
         case Reach.NAME:
             return f"to {need.kind} {need.name!r} in namespace {need.namespace!r}"
-
-
-def _is_name(text: str) -> bool:
-    try:
-        check_name("name", text)
-    except Invalid:
-        return False
-    return True
