@@ -378,3 +378,10 @@ def test_the_three_clusters_have_the_same_signatures(name):
 @pytest.mark.parametrize("kind", [LocalCluster, SyncLocalCluster, SimCluster])
 def test_the_three_clusters_have_a_time(kind):
     assert isinstance(kind.now, property) and isinstance(kind.now_s, property)
+
+
+async def test_a_rolling_restart_of_real_nodes_does_not_wait_for_one_that_is_no_member():
+    async with LocalCluster(nodes=1) as cluster:
+        await cluster.add_node("d")
+        await cluster.rolling_restart()
+        assert re.findall(r" s +stop (\w)$", cluster.timeline.report(), re.MULTILINE) == ["d", "a"]

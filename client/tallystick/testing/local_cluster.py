@@ -32,8 +32,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
-from tallystick import Client, Consistency, NodeStatus
+from tallystick import Client, Consistency
 from tallystick.schemas.known_schemas import SchemaKnowledge
+from tallystick.testing.cluster_status import wait_caught_up
 from tallystick.testing.fail_next import FailNext
 from tallystick.testing.link_faults import LinkFaults
 from tallystick.testing.local_certificates import LocalCertificates, LocalKeys
@@ -350,22 +351,7 @@ class LocalCluster(MachineFaults, LinkFaults):
         for node_id in (*self.others(leader), leader):
             if self.nodes[node_id].is_running:
                 await self.restart(node_id)
-                await self._wait_caught_up(node_id)
-
-    async def _wait_caught_up(self, node_id: str) -> None:
-        """Wait until a node has applied all that is committed now; clients may still write."""
-
-        async def of_leader() -> NodeStatus | None:
-            leader = await self.leader()
-            return None if leader is None else await self.status(leader)
-
-        leader = await eventually(of_leader, within_s=START_S, what="a leader followed by a majority")
-
-        async def has_caught_up() -> bool:
-            status = await self.status(node_id)
-            return status is not None and bool(status.leader_id) and status.applied_index >= leader.commit_index
-
-        await eventually(has_caught_up, within_s=START_S, what=f"{node_id} catching up")
+                await wait_caught_up(self, node_id, START_S)
 
     async def add_node(self, node_id: str, *, flags: Sequence[str] = ()) -> None:
         """Start a new node with an empty folder (`tallystick serve --join`), and wait until it answers.

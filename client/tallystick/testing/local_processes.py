@@ -16,9 +16,10 @@ from types import TracebackType
 from typing import Final, Self
 
 import tallystick
-from tallystick import TLS, Client, Consistency, NodeStatus, Role
+from tallystick import TLS, Client, Consistency, NodeStatus
 from tallystick._forking import prepare
 from tallystick.schemas.known_schemas import SchemaKnowledge
+from tallystick.testing.cluster_status import leader_of
 from tallystick.testing.network import LocalNetwork
 from tallystick.testing.node_process import LocalClusterError, NodePlan, NodeProcess, stored_cluster_id
 from tallystick.testing.ports import FreeAddresses
@@ -212,14 +213,7 @@ class LocalProcesses:
 
     async def leader(self, *, among: Collection[str] | None = None) -> str | None:
         """Return the leader that a majority of voters follows, or None. Only nodes in `among` are asked, if given."""
-        answers = await self.statuses(among)
-        leaders = [answer for answer in answers if answer.role is Role.LEADER]
-        for leader in sorted(leaders, key=lambda answer: answer.term, reverse=True)[:1]:
-            voters = {member.node_id for member in leader.members if not member.is_learner}
-            following = {a.node_id for a in answers if a.leader_id == leader.node_id and a.term == leader.term}
-            if 2 * len(voters & following) > len(voters):
-                return leader.node_id
-        return None
+        return leader_of(await self.statuses(among))
 
     async def wait_for_leader(self, *, among: Collection[str] | None = None, within_s: float = START_S) -> str:
         """Wait for a leader, and return it.

@@ -7,8 +7,9 @@ import random
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
-from tallystick import Client, Consistency, NodeStatus, Role, TallystickError
+from tallystick import Client, Consistency, NodeStatus, TallystickError
 from tallystick.schemas.known_schemas import SchemaKnowledge
+from tallystick.testing.cluster_status import leader_of
 from tallystick.testing.history import History
 from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
@@ -182,14 +183,7 @@ class Clients(Faults):
 
     async def leader(self, *, among: Collection[str] | None = None) -> str | None:
         """Return the leader that a majority of the voters follows, or None. `among` limits the nodes that are asked."""
-        answers = await self.statuses(among)
-        leaders = [answer for answer in answers if answer.role is Role.LEADER]
-        for leader in sorted(leaders, key=lambda answer: answer.term, reverse=True)[:1]:
-            following = {a.node_id for a in answers if a.leader_id == leader.node_id and a.term == leader.term}
-            voters = {member.node_id for member in leader.members if not member.is_learner}
-            if 2 * len(following & voters) > len(voters):
-                return leader.node_id
-        return None
+        return leader_of(await self.statuses(among))
 
     async def wait_for_leader(self, *, among: Collection[str] | None = None, within_s: float = START_S) -> str:
         """Wait until `leader` returns a node.

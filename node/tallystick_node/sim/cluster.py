@@ -31,7 +31,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
-from tallystick import NodeStatus
+from tallystick.testing.cluster_status import wait_caught_up
 from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
 from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
@@ -300,21 +300,4 @@ class SimCluster(Clients):
         for node_id in (*self.others(leader), leader):
             if self.nodes[node_id].is_up:
                 await self.restart(node_id)
-                await self._wait_caught_up(node_id)
-
-    async def _wait_caught_up(self, node_id: str) -> None:
-        """Wait until a node, if it is a member, has applied all that is committed now; clients may go on writing."""
-
-        async def of_leader() -> NodeStatus | None:
-            leader = await self.leader()
-            return None if leader is None else await self.status(leader)
-
-        leader = await eventually(of_leader, within_s=START_S, what="a leader that a majority follows")
-        if all(member.node_id != node_id for member in leader.members):
-            return
-
-        async def has_caught_up() -> bool:
-            status = await self.status(node_id)
-            return status is not None and bool(status.leader_id) and status.applied_index >= leader.commit_index
-
-        await eventually(has_caught_up, within_s=START_S, what=f"{node_id} catches up")
+                await wait_caught_up(self, node_id, START_S)
