@@ -16,6 +16,7 @@ from rich.text import Text
 import tallystick
 from tallystick import Compacted, DecidedMutation, MutationEvent
 from tallystick._model.overview import Activity
+from tallystick._printable import one_line, printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.activities import list_by_activity
 from tallystick_node.cli.branches import branch_option, delete_branch, fork, fork_team, list_branches
@@ -40,7 +41,6 @@ from tallystick_node.cli.output import (
     time_cell,
     write_json,
 )
-from tallystick_node.cli.printable import one_line, printable
 from tallystick_node.cli.removal import compact, delete_checkpoint, delete_team
 from tallystick_node.cli.states import Parts, list_states, part_options, parts, show_states
 from tallystick_node.cli.steps import end_step, show_steps

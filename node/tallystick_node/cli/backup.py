@@ -18,6 +18,7 @@ import click
 
 from tallystick import Revision
 from tallystick._backup import stream_backup
+from tallystick._printable import printable
 from tallystick._private_files import open_private
 from tallystick._system import sync_file
 from tallystick.errors import NoLeader, Reason, Unavailable
@@ -31,7 +32,6 @@ from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.keys.file_keys import with_store_keys
 from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import clock, size, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import read_duration
 from tallystick_node.storage.encryption.errors import NoKeyError

@@ -8,11 +8,11 @@ from datetime import datetime
 import click
 
 from tallystick import BranchInfo, Consistency
+from tallystick._printable import printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import cell, console, size, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.tree import draw_tree
 from tallystick_node.cli.units import parse_time
 

@@ -15,6 +15,7 @@ import click
 from tallystick import Client, Consistency
 from tallystick._folder.files import ALIVE_NAME, CLIENTS_NAME, DATA_NAME, folder_from, is_store
 from tallystick._folder.lock_file import LockFile
+from tallystick._printable import printable
 from tallystick.errors import Unavailable
 from tallystick.v1.maintenance_pb2 import CompactFilesRequest, CompactFilesResponse
 from tallystick_node.cli.connection import Connection, connection_options
@@ -22,7 +23,6 @@ from tallystick_node.cli.errors import NOBODY, CliError, ExitCode
 from tallystick_node.cli.keys.file_keys import with_store_keys
 from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import size, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import duration, read_duration
 from tallystick_node.storage.encryption.folder import open_stopped_folder

@@ -7,8 +7,8 @@ from typing import Final
 
 import click
 
+from tallystick._printable import printable
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.printable import printable
 
 YES: Final = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 

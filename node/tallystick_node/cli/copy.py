@@ -6,10 +6,10 @@ import asyncio
 
 import click
 
+from tallystick._printable import printable
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import write_json
-from tallystick_node.cli.printable import printable
 
 
 @click.command()

@@ -16,11 +16,11 @@ import click
 from rich.text import Text
 
 import tallystick
+from tallystick._printable import printable
 from tallystick_node.cli import child_nodes
 from tallystick_node.cli.child_nodes import ChildNode, LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import cell, console, table
-from tallystick_node.cli.printable import printable
 from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.identity import stored_cluster_id
 

@@ -9,11 +9,11 @@ from typing import Final
 import click
 
 from tallystick import Erasure
+from tallystick._printable import printable
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import pluralize, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.units import read_duration
 
 NOT_REACHED: Final = (

@@ -24,8 +24,8 @@ from typing import IO, Any, Final
 
 import click
 
+from tallystick._printable import printable
 from tallystick.errors import Corrupt, Reason, TallystickError, Unavailable, Undecided
-from tallystick_node.cli.printable import printable
 from tallystick_node.config.values import ConfigError
 
 NOBODY: Final = (

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tallystick._printable import printable
 from tallystick.history.export import export, is_cluster_encrypted
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import size, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.whole_file import replacing
 
 if TYPE_CHECKING:

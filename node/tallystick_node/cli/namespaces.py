@@ -6,9 +6,9 @@ import asyncio
 
 import click
 
+from tallystick._printable import printable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.output import write_json
-from tallystick_node.cli.printable import printable
 
 
 @click.command()

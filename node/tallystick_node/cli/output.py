@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from tallystick._model.json import dumps
-from tallystick_node.cli.printable import one_line
+from tallystick._printable import one_line
 from tallystick_node.cli.units import UNIT_SECONDS
 
 _PIPE_WIDTH = 200

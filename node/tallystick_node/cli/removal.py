@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import click
 
+from tallystick._printable import printable
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import pluralize, size, write_json
-from tallystick_node.cli.printable import printable
 
 
 @click.command("delete-checkpoint")

@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from tallystick import Revision
+from tallystick._printable import printable
 from tallystick_node.access.rules import Mode
 from tallystick_node.backups.access import KeptAccess
 from tallystick_node.backups.restore import Restored, RestoreId
@@ -19,7 +20,6 @@ from tallystick_node.backups.restore import restore as restore_folder
 from tallystick_node.cli.backup_places import open_source
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import pluralize, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.restore_keys import KeyOptions
 from tallystick_node.cli.restored_access import show_access
 from tallystick_node.cli.serve import setting_options

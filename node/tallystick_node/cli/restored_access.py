@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from tallystick._printable import one_line
 from tallystick_node.backups.access import RestoredAccess
 from tallystick_node.cli.output import pluralize
-from tallystick_node.cli.printable import one_line
 
 
 def show_access(access: RestoredAccess | None) -> None:

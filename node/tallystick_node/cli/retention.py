@@ -10,10 +10,10 @@ import click
 from rich.text import Text
 
 from tallystick import RetainedLog, RetentionInfo, RetentionPlan, RetentionPolicy
+from tallystick._printable import printable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import cell, clock, console, pluralize, size, table, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.units import duration, read_duration, read_size
 
 F = TypeVar("F", bound=Callable[..., None])

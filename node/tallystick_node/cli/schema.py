@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.text import Text
 
 from tallystick import JSON, Schema
+from tallystick._printable import printable
 from tallystick.errors import TallystickError
 from tallystick.schemas import Compatibility, MigrationReport, SchemaCheck
 from tallystick.schemas.registry import AnySchema
@@ -21,7 +22,6 @@ from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.json_input import read_json
 from tallystick_node.cli.output import cell, console, indented_json, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 
 _COLUMNS = ("subject", "version", "compatibility", "hash", "actor", "registered")
 _PROBLEMS = ("of", "path", "rule", "why")

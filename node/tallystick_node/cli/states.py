@@ -10,12 +10,12 @@ from typing import TypedDict, TypeVar
 import click
 
 from tallystick import JSON, NamedState
+from tallystick._printable import one_line
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import compact_json, write_json
-from tallystick_node.cli.printable import one_line
 
 CommandT = TypeVar("CommandT", bound=Callable[..., object])
 

@@ -14,12 +14,12 @@ from rich.text import Text
 
 import tallystick
 from tallystick import ContextsStatus, EndpointStatus, NodeStatus, Reason, Role
+from tallystick._printable import printable
 from tallystick.errors import REASONS, Unavailable
 from tallystick_node.cli.cluster_views import disagreement
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode
 from tallystick_node.cli.output import cell, console, size, table, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.tls_check import tls_mismatch
 from tallystick_node.consensus.members import NEWEST_VERSION
 

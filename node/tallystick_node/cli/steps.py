@@ -9,13 +9,13 @@ import click
 from rich.text import Text
 
 from tallystick import Step, StepStatus
+from tallystick._printable import printable
 from tallystick.steps.values import SETTLED, StepError
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 
 _WIDTH = 80
 _STATUSES = click.Choice([status.value for status in StepStatus])

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import click
 
+from tallystick._printable import printable
 from tallystick.errors import Invalid
 from tallystick.secrets import FolderKeys, SubjectKeys, VaultKeys
 from tallystick.secrets.limits import SUBJECT_CACHE_S
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import write_json
-from tallystick_node.cli.printable import printable
 
 
 @click.group(cls=Group)

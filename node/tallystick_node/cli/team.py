@@ -8,13 +8,13 @@ from collections.abc import Sequence
 import click
 
 from tallystick import TeamCheckpoint, Transacted
+from tallystick._printable import printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import MAIN
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options, upcasters_option
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.output import cell, clock, console, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 
 _CUTS = ("cut", "agents", "of", "actor", "taken", "revision")
 _MEMBERS = ("agent", "branch", "seq", "state")

@@ -23,6 +23,7 @@ from rich.text import Text
 
 import tallystick
 from tallystick import BranchInfo, EndpointStatus, StateDigest
+from tallystick._printable import printable
 from tallystick.errors import Compacted, NotFound, TallystickError, Unavailable, Undecided
 from tallystick.history import Chain, beginning
 from tallystick_node.backups.keys import source_keys
@@ -32,7 +33,6 @@ from tallystick_node.cli.errors import NOBODY, CliError, ExitCode, Group
 from tallystick_node.cli.keys.file_keys import with_store_keys
 from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import console, pluralize, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.store_folder import stopped_data
 from tallystick_node.cli.verify_audit import verify_audit
 from tallystick_node.cli.verify_export import verify_export

@@ -8,11 +8,11 @@ from typing import Final
 
 import click
 
+from tallystick._printable import one_line
 from tallystick_node.access.audit.files import FOLDER_NAME, numbered_files
 from tallystick_node.access.audit.verify import Report, verify_log
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import pluralize, write_json
-from tallystick_node.cli.printable import one_line
 
 _FOLDER: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 _WITHOUT_HEAD: Final = (

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple, TextIO
 
 import click
 
+from tallystick._printable import printable
 from tallystick.errors import Corrupt, TallystickError
 from tallystick.history.export_format import LINE_BYTES, ExportedBase, ExportedCheckpoint, ExportEnd
 from tallystick.history.export_reader import ExportReader
@@ -32,7 +33,6 @@ from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.keys.file_keys import FileKeys, is_encrypted_file
 from tallystick_node.cli.keys.options import key_options
 from tallystick_node.cli.output import pluralize, write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import JsonValue, digest_json, json_size, load_json
 from tallystick_node.core.operations import apply_operation

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tallystick import JSON, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
+from tallystick._printable import printable
 from tallystick_node.console import limits
 
 _RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")
@@ -18,9 +19,7 @@ _AGE_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 
 def visible(text: str, max_chars: int = limits.TEXT_CHARS) -> str:
     """Return the start of a text, with control and bidi characters as escapes. Newlines stay."""
-    start = text[:max_chars]
-    if not start.isprintable():
-        start = "".join(c if c.isprintable() or c == "\n" else c.encode("unicode_escape").decode() for c in start)
+    start = printable(text[:max_chars])
     return start if len(text) <= max_chars else f"{start}… ({len(text):,} characters)"
 
 

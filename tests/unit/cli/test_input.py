@@ -12,12 +12,12 @@ from pathlib import Path
 import click
 import pytest
 
+from tallystick._printable import one_line
 from tallystick.schemas import Upcaster
 from tallystick_node.cli.edit import _from_file
 from tallystick_node.cli.errors import CliError
 from tallystick_node.cli.json_input import read_json, read_value
 from tallystick_node.cli.output import clock, relative, time_cell
-from tallystick_node.cli.printable import one_line
 from tallystick_node.cli.python_objects import load_upcasters
 from tallystick_node.cli.schema import _schema
 from tallystick_node.cli.units import find_time

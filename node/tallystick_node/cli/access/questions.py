@@ -10,6 +10,7 @@ import click
 import orjson
 
 from tallystick._model.json import to_time
+from tallystick._printable import one_line
 from tallystick.access import Caller
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.needs import Need, Reach, denied
@@ -21,7 +22,6 @@ from tallystick_node.cli.access.report import MODES, rights
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import clock, write_json
-from tallystick_node.cli.printable import one_line
 
 
 @click.command()

@@ -7,11 +7,11 @@ from typing import Final
 
 import click
 
+from tallystick._printable import one_line
 from tallystick_node.access.rules import Grant, Mode, Rules
 from tallystick_node.cli.access.change import Changed
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.output import write_json
-from tallystick_node.cli.printable import one_line
 
 MODES: Final = {
     Mode.OFF: "The rules are off: all calls are served. `tallystick access enable` switches them on.",

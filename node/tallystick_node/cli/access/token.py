@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from tallystick._printable import printable
 from tallystick_node.access.identity import is_plain_name
 from tallystick_node.access.limits import IDENTITY_CHARS
 from tallystick_node.access.rules import ANYONE, Mode, Rules
@@ -17,7 +18,6 @@ from tallystick_node.access.tokens import NewToken, make_token
 from tallystick_node.cli.access.change import change_rules, open_client
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.printable import printable
 
 _DAY_MS: Final = 86_400_000
 

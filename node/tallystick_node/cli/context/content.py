@@ -11,6 +11,7 @@ import click
 from rich.highlighter import JSONHighlighter
 from rich.text import Text
 
+from tallystick._printable import printable
 from tallystick.contexts import BlameLine, Cursor, Present
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
@@ -25,7 +26,6 @@ from tallystick_node.cli.output import (
     time_cell,
     write_json,
 )
-from tallystick_node.cli.printable import printable
 
 _VALUE_CHARS: Final = 80
 _STATE_CHARS: Final = 160

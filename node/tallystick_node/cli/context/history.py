@@ -10,12 +10,12 @@ from typing import Final
 import click
 from rich.text import Text
 
+from tallystick._printable import printable
 from tallystick.contexts import Edit, StoredContext
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, LIMIT, NAME, At, parse_at
 from tallystick_node.cli.output import cell, clock, compact_json, console, size, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 
 _VALUE_CHARS: Final = 60
 

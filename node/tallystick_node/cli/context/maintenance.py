@@ -7,13 +7,13 @@ from typing import Final
 
 import click
 
+from tallystick._printable import printable
 from tallystick.contexts import Verified
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME, complete_context
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import cell, console, size, table, write_json
-from tallystick_node.cli.printable import printable
 
 _DIGEST_CHARS: Final = 16
 _NAMED: Final = 10

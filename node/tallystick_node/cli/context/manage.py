@@ -12,6 +12,7 @@ import orjson
 from rich.text import Text
 
 from tallystick import JSON, ContextInfo
+from tallystick._printable import printable
 from tallystick.contexts import ContextMeasure
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import Connection, connection_options
@@ -20,7 +21,6 @@ from tallystick_node.cli.context.arguments import ACTOR, LIMIT, NAME
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json
 from tallystick_node.cli.output import cell, clock, compact_json, console, size, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _SCHEMA_CHARS: Final = 1000

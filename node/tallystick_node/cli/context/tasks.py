@@ -8,12 +8,12 @@ from typing import Final
 import click
 
 from tallystick._model.json import to_time
+from tallystick._printable import printable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import cell, console, table, time_cell, write_json
-from tallystick_node.cli.printable import printable
 
 BOARD: Final = click.argument("board", metavar="BOARD")
 TASK: Final = click.argument("task", metavar="TASK")

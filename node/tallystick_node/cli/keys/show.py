@@ -8,9 +8,9 @@ from typing import TypedDict
 
 import click
 
+from tallystick._printable import printable
 from tallystick_node.cli.keys.options import data_folder, folder_argument
 from tallystick_node.cli.output import write_json
-from tallystick_node.cli.printable import printable
 from tallystick_node.cli.storage_access import storage_failures
 from tallystick_node.storage.encryption.conversion import is_converted
 from tallystick_node.storage.encryption.folder import check_files, find_keyring

@@ -1,4 +1,4 @@
-"""Escapes text for terminals. It is a separate module so that printing an error does not load the code for tables."""
+"""Escapes stored text for terminals and the console. Printing an error loads this, but no code for tables."""
 
 from __future__ import annotations
 
