@@ -67,7 +67,7 @@ def connect(database: Path | str, key: bytes | None, **options: Any) -> sqlite3.
             connection.execute(f'PRAGMA key = "{_literal(key)}"').close()
             connection.execute("PRAGMA cipher_compatibility = 4").close()
         connection.execute("PRAGMA temp_store = MEMORY").close()  # temporary files are not encrypted
-        connection.execute("PRAGMA secure_delete = ON").close()
+        connection.execute("PRAGMA secure_delete = ON").close()  # without a key it is off by default
     except BaseException:
         connection.close()
         raise

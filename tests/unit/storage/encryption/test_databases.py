@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from tallystick import _sqlcipher
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import (
@@ -86,10 +87,12 @@ def test_links_lead_neither_into_nor_out_of_the_encryption(tmp_path):
 
 @pytest.mark.parametrize("key", [None, OLD], ids=["plain", "encrypted"])
 def test_deleted_rows_are_overwritten_and_temporary_data_stays_in_memory(tmp_path, key):
-    with encrypted_databases(tmp_path, BOTH), connect(crashed_database(tmp_path / "db", key)) as sql:
-        assert [sql.row(f"PRAGMA {name}") for name in ("secure_delete", "temp_store")] == [(1,), (2,)]
+    path = crashed_database(tmp_path / "db", key)
+    assert bool(files_with_plain_text(tmp_path)) == (key is None)
+    with encrypted_databases(tmp_path, BOTH), connect(path) as sql:
         sql.execute("DELETE FROM kept")
-    assert files_with_plain_text(tmp_path) == []
+        settings = [sql.row(f"PRAGMA {name}") for name in ("secure_delete", "temp_store")]
+    assert (files_with_plain_text(tmp_path), settings) == ([], [(1,), (2,)])
 
 
 def test_looking_for_the_key_keeps_the_locks_of_open_connections(tmp_path):
@@ -141,6 +144,27 @@ def test_a_failing_disk_is_neither_damage_nor_another_key(tmp_path):
     assert found(disk, folder, "checkpoint", ("sync", errno.EDQUOT, "/data/")) == "DiskFailedError"
     unreadable = [("read", errno.EIO, "/data/"), ("write", errno.EIO, "/data/")]
     assert found(disk, folder, "open", *unreadable) == "DiskFailedError"
+
+
+def test_an_unreadable_salt_is_a_failing_disk_and_no_unknown_key(tmp_path, monkeypatch):
+    """The file is empty for one read after it was opened, for which SQLCipher makes up a salt."""
+    path, opened = crashed_database(tmp_path / "db", OLD), _sqlcipher.connect
+    stored = path.read_bytes()
+
+    def again(*arguments, **options):
+        path.write_bytes(stored)
+        return opened(*arguments, **options)
+
+    def first(*arguments, **options):
+        connection = opened(*arguments, **options)
+        path.write_bytes(b"")
+        monkeypatch.setattr(_sqlcipher, "connect", again)
+        return connection
+
+    monkeypatch.setattr(_sqlcipher, "connect", first)
+    with pytest.raises(DiskFailedError, match="its first bytes cannot be read"):
+        read_rows(path)
+    assert read_rows(path) == ROWS
 
 
 def test_plain_databases_need_no_sqlcipher(tmp_path, monkeypatch):
