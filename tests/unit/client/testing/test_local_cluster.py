@@ -180,17 +180,24 @@ input()
             other.communicate("\n")
 
 
-def test_ports_are_free_again_when_a_cluster_has_ended() -> None:
-    def first_of(ports: FreeAddresses) -> int:
-        return int(next(ports).rpartition(":")[2]) - 1
+def test_ports_are_free_again_when_a_cluster_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another process may take a free port at once, so this looks at the socket that held it."""
+    made: list[socket.socket] = []
+
+    class Recorded(socket.socket):
+        def bind(self, address) -> None:
+            super().bind(address)
+            made.append(self)
 
     ports = FreeAddresses()
-    held = first_of(ports)
-    with socket.socket() as probe:
-        with pytest.raises(OSError, match="in use"):
-            probe.bind(("127.0.0.1", held))
-        ports.close()
-        probe.bind(("127.0.0.1", held))
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "socket", Recorded)
+        next(ports)
+    (holder,) = [each for each in made if each.fileno() != -1]
+    with socket.socket() as probe, pytest.raises(OSError, match="in use"):
+        probe.bind(("127.0.0.1", holder.getsockname()[1]))
+    ports.close()
+    assert holder.fileno() == -1
 
 
 @pytest.mark.parametrize("groups", [[["a", "x"]], [["a"], ["a"]], ["ab"]])
