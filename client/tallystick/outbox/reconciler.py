@@ -352,6 +352,8 @@ class Reconciler:
             raise
         except Refused as why:
             seq, refused = 0, why
+            if "erased" in why.metadata:  # it was applied, so it must not be sent again under a new key
+                refused = Compacted(why.message)
             try:
                 seq = await line.find(first.attempt, self._timeout_s) if was_begun else 0
             except Compacted as gone:  # it may have been applied, so it must not be sent again

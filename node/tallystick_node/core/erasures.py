@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tallystick.errors import Invalid
-from tallystick_node.core import checks, leases, limits, payloads, receipts, teams
+from tallystick_node.core import checks, erased_keys, leases, limits, payloads, receipts, teams
 from tallystick_node.core.logs import DeleteAgent, remove_agent
 from tallystick_node.core.payload_types import CollectPayloads, PayloadRecord, PayloadsCollectedEvent, chunks_of
 from tallystick_node.core.teams import DeleteTeamCheckpoint
@@ -32,7 +32,10 @@ _ERASED_UNIX_MS: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class EraseAgent:
-    """Erase an agent that exists or was deleted. `questions` is the name prefix of the agents with its questions."""
+    """Erase an agent that exists or was deleted. `questions` is the name prefix of the agents with its questions.
+
+    `keeps_keys`: refuse delayed attempts of its writes (`erased_keys.py`). Since version 5 of the cluster.
+    """
 
     time_unix_ms: int
     target: Target
@@ -40,6 +43,7 @@ class EraseAgent:
     idempotency: Idempotency | None = None
     epoch: int = 0
     actor: str = ""
+    keeps_keys: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,22 @@ class ErasureTables(Protocol):
         """Replace the idempotency keys of its deletions by hashes, which still identify retries."""
         ...
 
+    def keys_of(self, log: LogRecord) -> Sequence[str]:
+        """Return the idempotency keys that a log remembers."""
+        ...
+
+    def add_keys(self, hashes: Sequence[str], expiry_unix_ms: int) -> None:
+        """Store the hashes of erased keys."""
+        ...
+
+    def key_expiry_unix_ms(self, hashed: str) -> int:
+        """Return when the hash of an erased key expires, or 0 if it is not stored."""
+        ...
+
+    def remove_expired_keys(self, now_unix_ms: int) -> None:
+        """Remove the hashes that have expired."""
+        ...
+
 
 def decide(tables: Tables, command: EraseAgent) -> Applied:
     """Apply the command.
@@ -100,6 +120,8 @@ def decide(tables: Tables, command: EraseAgent) -> Applied:
     if not is_retry:
         before = tables.position
         _check(tables, command)
+        if command.keeps_keys:
+            erased_keys.keep(tables, tables.erasures.logs(command), command.time_unix_ms)
         events += _delete(tables, command, Idempotency(name, b""))
         receipts.remember(tables, name, command.idempotency, before)
     events += _collect(tables, command)

@@ -240,6 +240,9 @@ MUTATION_PAYLOADS: Final = 1000
 ERASE_UPLOAD_MS: Final = 600_000
 """An erasure spares payloads and chunks that were stored again within this time, after the agent's last write."""
 
+ERASED_KEYS_MS: Final = 3_600_000
+"""For this time after an erasure, a write with one of the agent's idempotency keys does not create it again. Fixed."""
+
 COLLECTED_AT_ONCE: Final = 1000
 """Payloads, and chunks, removed by one command."""
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from tallystick.errors import Invalid, QuotaExceeded, Refused
 from tallystick_node.core import (
     checks,
+    erased_keys,
     leases,
     limits,
     payloads,
@@ -24,7 +25,7 @@ from tallystick_node.core.hashing import hash_mutation
 from tallystick_node.core.json_values import digest_json, format_pointer
 from tallystick_node.core.merges import record_merges
 from tallystick_node.core.operations import apply_operation, is_needless
-from tallystick_node.core.types import MAIN, Applied, LogRecord, OperationKind, RememberedKey
+from tallystick_node.core.types import Applied, LogRecord, OperationKind, RememberedKey
 
 if TYPE_CHECKING:
     from tallystick_node.core.leases import LeaseEvent
@@ -248,10 +249,8 @@ def append_result(last: MutationEvent, mutations: int, *, replayed: bool = False
 
 def _append(tables: Tables, command: Append) -> Applied:
     log = tables.log(command.target)
-    if log is None and command.target.branch != MAIN:
-        raise checks.branch_not_found(command.target)
     is_new = log is None
-    log = log or LogRecord(number=tables.last_log + 1, target=command.target)
+    log = log or erased_keys.new_log(tables, command.target, command.idempotency, command.time_unix_ms)
     known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
     known = checks.find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
     if known is not None:

@@ -15,11 +15,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
 
 from tallystick.errors import Conflict, NotFound, Reason, Refused
-from tallystick_node.core import checks, leases, payloads, schemas
+from tallystick_node.core import checks, erased_keys, leases, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.logs import MutationEvent, apply_mutations, chain_mutations, next_log_record
-from tallystick_node.core.types import MAIN, Applied, LogRecord
+from tallystick_node.core.types import Applied, LogRecord
 
 if TYPE_CHECKING:
     from tallystick_node.core.tables import Tables
@@ -250,7 +250,7 @@ def effect_key(effects_id: bytes, target: Target, record: StepRecord) -> str:
 
 
 def _begin_step(tables: Tables, command: BeginStep) -> Applied:
-    log = _log_or_new(tables, command.target)
+    log = _log_or_new(tables, command)
     known = checks.find_replayed(tables, log, command.idempotency, MutationEvent)
     record = tables.steps.newest(log, command.name)
     if known is not None and record is not None:
@@ -351,7 +351,7 @@ def _status_after(command: EndStep) -> StepStatus:
 
 
 def _begin_turn(tables: Tables, command: BeginTurn) -> Applied:
-    log = _log_or_new(tables, command.target)
+    log = _log_or_new(tables, command)
     known = checks.find_replayed(tables, log, command.idempotency, MutationEvent)
     if known is not None:
         return _turn_decided(known[0], known[0].seq, replayed=True)
@@ -395,12 +395,10 @@ def _turn_decided(event: MutationEvent, turn: int, *, replayed: bool = False) ->
     return Applied(outcome) if replayed else Applied(outcome, (event,))
 
 
-def _log_or_new(tables: Tables, target: Target) -> LogRecord:
+def _log_or_new(tables: Tables, command: BeginStep | BeginTurn) -> LogRecord:
     """Return the log, or a new record if the agent does not exist yet. Other branches than `main` must exist."""
-    log = tables.log(target)
-    if log is None and target.branch != MAIN:
-        raise checks.branch_not_found(target)
-    return log or LogRecord(number=tables.last_log + 1, target=target)
+    log = tables.log(command.target)
+    return log or erased_keys.new_log(tables, command.target, command.idempotency, command.time_unix_ms)
 
 
 def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEvent:

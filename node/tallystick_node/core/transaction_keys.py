@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from tallystick_node.core import checks
+from tallystick_node.core import checks, erased_keys
 from tallystick_node.core.hashing import hash_parts
 from tallystick_node.core.types import Idempotency
 
@@ -88,6 +88,17 @@ def find_first_attempt(tables: Tables, command: Transact) -> FirstAttempt | None
     if is_reused:
         raise checks.key_reused(key.key)
     return None
+
+
+def check_not_erased(tables: Tables, command: Transact) -> None:
+    """Raise `Invalid` (`KEY_REUSED`) if the transaction would create an erased agent that it had appended to."""
+    if command.idempotency is None:
+        return
+    new = [part.target for part in command.parts if part.mutations and tables.log(part.target) is None]
+    keys = (command.idempotency.key, _shared_name(command, command.idempotency.key)) if new else ()
+    for target in new:
+        for key in keys:
+            erased_keys.check(tables, target, key, command.time_unix_ms)
 
 
 def _shared_name(command: Transact, key: str) -> str:

@@ -31,7 +31,13 @@ from tallystick_node.core.logs import (
     next_log_record,
 )
 from tallystick_node.core.merges import record_merges
-from tallystick_node.core.transaction_keys import FirstAttempt, find_first_attempt, keys_of_parts, offsets_of
+from tallystick_node.core.transaction_keys import (
+    FirstAttempt,
+    check_not_erased,
+    find_first_attempt,
+    keys_of_parts,
+    offsets_of,
+)
 from tallystick_node.core.types import MAIN, Applied, LogRecord
 
 if TYPE_CHECKING:
@@ -91,6 +97,7 @@ def decide(tables: Tables, command: Transact) -> Applied:
     known = find_first_attempt(tables, command)
     if known is not None:
         return Applied(replay(tables, command, known))
+    check_not_erased(tables, command)
     return Applied(*append_parts(tables, command))
 
 

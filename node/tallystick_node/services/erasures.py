@@ -15,11 +15,13 @@ from tallystick_node.core.erasures import EraseAgent, EraseResult
 from tallystick_node.core.types import Idempotency, Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.services.applier import Outcomes
-from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.services.replicated_log import BARRIER_TIMEOUT_S, Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.erasures import SqlErasureTables
 
 ERASE_VERSION: Final = 4
 """Version of the cluster that reads `EraseAgent`."""
+ERASED_KEYS_VERSION: Final = 5
+"""Version of the cluster that reads `EraseAgent.keeps_keys`."""
 
 _FINGERPRINT: Final = hashlib.sha256(b"erase").digest()[:16]
 """The same for all requests, since the name of the receipt covers the agent."""
@@ -55,8 +57,11 @@ class ErasureService:
             Unavailable: `BEHIND`, a member has an older version; or as `ReplicatedLog.propose`.
         """
         command = EraseAgent(0, target, questions_prefix(target.agent), Idempotency(key, _FINGERPRINT), epoch, actor)
+        if self._replica.version < ERASED_KEYS_VERSION:  # this node may not have applied the upgrade yet
+            await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
         await self._log.wait_version(lambda: self._replica.version, ERASE_VERSION, "erasing an agent", timeout_s)
-        data = encode_command(replace(command, time_unix_ms=self._clock_ms()))
+        keeps_keys = self._replica.version >= ERASED_KEYS_VERSION
+        data = encode_command(replace(command, time_unix_ms=self._clock_ms(), keeps_keys=keeps_keys))
         result = await self._log.decide(data, timeout_s, EraseResult)
         return self._log.read_or_stop(
             lambda: Erased(

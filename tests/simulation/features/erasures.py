@@ -1,7 +1,7 @@
 """A client that fills agents and erases them, and checks that the files of the nodes keep nothing of them.
 
 Each erasure makes every node replace its database and drop journal segments, which the other clients must not notice.
-A delayed attempt of a write that arrives after the erasure creates the agent again; its data may then stay.
+A delayed attempt of the acknowledged write must not create the agent again.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from tallystick import Revision, ops
+from tallystick import ops
 from tallystick.agents.agent import Agent
 from tallystick.errors import Unavailable, Undecided
 from tallystick.testing.wait import eventually
@@ -36,12 +36,12 @@ class ErasureRecords:
     """Recorded outcomes.
 
     Attributes:
-        erased: revision of each acknowledged erasure, by agent.
-        remains: agent and description of each file that had its data when all members had finished.
+        erased: agents whose erasure was acknowledged.
+        remains: each file that had the data of one when all members had finished.
     """
 
-    erased: dict[str, Revision] = field(default_factory=dict)
-    remains: list[tuple[str, str]] = field(default_factory=list)
+    erased: set[str] = field(default_factory=set)
+    remains: list[str] = field(default_factory=list)
 
 
 class Eraser:
@@ -66,7 +66,7 @@ class Eraser:
 
     async def _erase(self, agent: Agent) -> None:
         done = await agent.erase(wait_s=self._rng.choice(_WAITS_S))
-        self._records.erased[agent.name] = done.revision
+        self._records.erased.add(agent.name)
         if not done.unfinished:
             self._records.remains += _remains(self._cluster, {agent.name}, done.finished)
 
@@ -76,24 +76,23 @@ async def broken(cluster: SimCluster, records: ErasureRecords, living: Sequence[
     if not records.erased:
         return []
     async with cluster.connect(NAMESPACE, timeout_s=within_s) as client:
-        written = {info.name: info.revision.position async for info in client.agents()}
-    gone = {name for name, revision in records.erased.items() if written.get(name, 0) <= revision.position}
+        back = [f"{info.name} exists again" async for info in client.agents() if info.name in records.erased]
 
     def unfinished() -> list[str]:
         waits = {name: node._parts.erased_files.waits for name in living if (node := cluster.nodes[name]._node)}
         reasons = [f"{name} has not finished: {why}" for name, why in waits.items() if why]
-        return reasons or [text for _, text in _remains(cluster, gone, living)]
+        return reasons or _remains(cluster, records.erased, living)
 
     async def have_finished() -> bool:
         return not unfinished()
 
     with contextlib.suppress(AssertionError):
         await eventually(have_finished, within_s=within_s, what="all nodes finish their erasures")
-    early = [f"all members had finished, and {text}" for agent, text in records.remains if agent in gone]
-    return [*early, *unfinished()]
+    early = [f"all members had finished, and {text}" for text in records.remains]
+    return [*back, *early, *unfinished()]
 
 
-def _remains(cluster: SimCluster, agents: set[str], node_ids: Iterable[str]) -> list[tuple[str, str]]:
+def _remains(cluster: SimCluster, agents: set[str], node_ids: Iterable[str]) -> list[str]:
     """Name the files that have data of these agents, apart from those that nodes list as leftovers."""
     found = []
     for name in node_ids:
@@ -105,5 +104,5 @@ def _remains(cluster: SimCluster, agents: set[str], node_ids: Iterable[str]) -> 
             contents |= {each: disk.read(folder / "journal" / each) for each in disk.list_names(folder / "journal")}
         for file, data in contents.items():
             kept = agents & {each.decode() for each in _PLANTED.findall(data)}
-            found += [(agent, f"{file} of {name} has data of {agent}") for agent in sorted(kept)]
+            found += [f"{file} of {name} has data of {agent}" for agent in sorted(kept)]
     return found

@@ -182,9 +182,9 @@ def test_status_in_80_columns_has_every_value_in_one_piece() -> None:
 
 def test_status_shows_the_version_that_the_cluster_uses() -> None:
     for versions, shown in (
-        ((4, 4), "peer version 1.4"),
-        ((2, 2), "peer version 1.2; changes to 1.4 once every member "),
-        ((2, 0), "peer version 1.1; changes to 1.4 once every member "),
+        ((5, 5), "peer version 1.5"),
+        ((2, 2), "peer version 1.2; changes to 1.5 once every member "),
+        ((2, 0), "peer version 1.1; changes to 1.5 once every member "),
     ):
         found = [
             node_status(cluster_pb2.StatusResponse(node_id=node_id, cluster_version=version))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import replace
+from types import SimpleNamespace
 
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
@@ -317,6 +318,7 @@ class MemoryTables:
         self.steps = MemorySteps(self.branches.line, lambda *names: self.numbers_of(*names))
         self.retention = MemoryRetention(self)
         self.schemas = MemorySchemas(self.branches.line)
+        self.erasures = SimpleNamespace(count=0)
         self.last_log = 0
         self.events: list[Event] = []
         self.teams = MemoryTeams(self.events)

@@ -90,7 +90,7 @@ async def dialled(b: Incoming) -> AsyncIterator[grpc.aio.Channel]:
         ({"cluster_id": "other"}, Refusal.OTHER_CLUSTER, f"This node belongs to cluster {CLUSTER_ID}, not to other."),
         ({"node_id": "z"}, Refusal.UNKNOWN_NODE, "Node z is not a member of the cluster of b."),
         ({"node_id": "b"}, Refusal.OWN_NODE_ID, "This node is itself b"),
-        ({"peer_version": "2.0"}, Refusal.OTHER_VERSION, "Node a speaks peer version 2.0, this node 1.4"),
+        ({"peer_version": "2.0"}, Refusal.OTHER_VERSION, "Node a speaks peer version 2.0, this node 1.5"),
         ({"incarnation": "x"}, Refusal.BAD_METADATA, "tallystick-incarnation is not a number"),
         ({"incarnation": "-1"}, Refusal.BAD_METADATA, "tallystick-incarnation is not a number"),
         ({"node_id": ""}, Refusal.BAD_METADATA, "tallystick-node-id is missing"),

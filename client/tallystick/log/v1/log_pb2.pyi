@@ -1916,10 +1916,13 @@ class EraseAgent(_message.Message):
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    KEEPS_KEYS_FIELD_NUMBER: _builtins.int
     questions: _builtins.str
     """name prefix of the agents that hold its questions"""
     epoch: _builtins.int
     actor: _builtins.str
+    keeps_keys: _builtins.bool
+    """hashes of its idempotency keys stay, to refuse delayed attempts. Needs version 5"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -1932,10 +1935,11 @@ class EraseAgent(_message.Message):
         idempotency: Global___Idempotency | None = ...,
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
+        keeps_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "idempotency", b"idempotency", "questions", b"questions", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "idempotency", b"idempotency", "keeps_keys", b"keeps_keys", "questions", b"questions", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,8 @@
 The number of erasures is in a row of `keys` with the log number 0, as the position of the access document is. The
 header of the file (`application_id`) has the number after which the file was last rewritten: copies of its pages,
 which have its free pages too, keep that.
+
+The hashes of erased idempotency keys are rows of `keys` with the log number -1; `number` is the time of their expiry.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.rows.payloads import PAYLOAD_SELECT, payload_of
 
 _ROW: Final = (0, "erasures")
+_ERASED_KEYS: Final = -1
 
 _IS_OWN: Final = "(agent = ?2 OR (agent >= ?3 AND agent < ?4))"
 _OWN: Final = f"namespace = ?1 AND {_IS_OWN}"
@@ -103,6 +106,30 @@ class SqlErasureTables:
             self._sql.execute(
                 "UPDATE deletions SET key = ?, sum = ? WHERE position = ?", (columns[4], row_sum(*columns), columns[0])
             )
+
+    def keys_of(self, log: LogRecord) -> Sequence[str]:
+        self._flush()
+        rows = self._sql.rows("SELECT * FROM keys WHERE log = ?", (log.number,))
+        for *columns, stored in rows:
+            check_sum(self._sql.path, f"log {log.number}: a key", stored, *columns)
+        return [row[1] for row in rows]
+
+    def add_keys(self, hashes: Sequence[str], expiry_unix_ms: int) -> None:
+        rows = [(_ERASED_KEYS, hashed, expiry_unix_ms, b"", 0, 0) for hashed in hashes]
+        self._sql.execute_many(
+            "INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", [(*row, key_sum(*row)) for row in rows]
+        )
+
+    def key_expiry_unix_ms(self, hashed: str) -> int:
+        row = self._sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", (_ERASED_KEYS, hashed))
+        if row is None:
+            return 0
+        *columns, stored = row
+        check_sum(self._sql.path, "an erased key", stored, *columns)
+        return int(columns[2])
+
+    def remove_expired_keys(self, now_unix_ms: int) -> None:
+        self._sql.execute("DELETE FROM keys WHERE log = ? AND number <= ?", (_ERASED_KEYS, now_unix_ms))
 
     def unreferenced_payloads(self, namespace: str) -> int:
         """Count the payloads of a namespace that nothing refers to."""
