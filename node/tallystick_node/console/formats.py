@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from tallystick import JSON, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
+from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
 from tallystick._printable import printable
 from tallystick_node.console import limits
 
@@ -114,4 +114,9 @@ def explain(error: TallystickError) -> str:
     if isinstance(error, Denied):
         has_advice = "tallystick access grant" in message  # ends with a command, so no full stop follows
         return f"Not allowed: {message}" if has_advice else f"Not allowed: {message}. {error.advice}"
-    return f"{message[:1].upper()}{message[1:]}. {error.advice}"
+    advice = error.advice  # these two are for programs
+    if isinstance(error, Compacted):
+        advice = "Choose a later point."
+    elif error.reason is Reason.BEHIND:
+        advice = "" if "upgraded" in message else "It works again when the node has caught up."
+    return f"{message[:1].upper()}{message[1:]}. {advice}".rstrip()

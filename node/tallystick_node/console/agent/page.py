@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from nicegui import ui
 
-from tallystick import LeaseChange, NotFound, Question, TallystickError
+from tallystick import Denied, LeaseChange, NotFound, Question
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.agent import lists, point_parts
@@ -50,7 +50,15 @@ def agent_page(view: View) -> None:
             agent_actions(view, visit.agent, lambda: visit.selection.seq)
     _follow_head(visit, lambda: (status, actions, body))
     _questions(visit)
-    with ui.element().classes("ts-stack") as body:
+    body = ui.element().classes("ts-stack")
+    visit.on_forget = partial(_body, visit, body)
+    _body(visit, body)
+    status.visible = actions.visible = body.visible = False
+
+
+def _body(visit: Visit, body: ui.element) -> None:
+    """Draw the parts that show the log, in place of the present ones."""
+    with body.clear():
         with card().props('aria-label="Timeline"'):
             Chart(visit, _point_controls(visit))
         with ui.element().classes("ts-columns ts-halves"):
@@ -58,7 +66,6 @@ def agent_page(view: View) -> None:
                 _tabs(visit, "list", _LISTS)
             with card().props('aria-label="Selected point"'):
                 _point(visit)
-    status.visible = actions.visible = body.visible = False
 
 
 def _follow_head(visit: Visit, parts: Callable[[], tuple[ui.element, ...]]) -> None:
@@ -69,16 +76,17 @@ def _follow_head(visit: Visit, parts: Callable[[], tuple[ui.element, ...]]) -> N
         try:
             await visit.read_head()
         except NotFound:
-            visit.head = visit.point = None
-        except TallystickError:
-            visit.is_failing = True
+            visit.forget()
+        except Denied:
+            visit.forget()
+            missing.visible = False
             raise
-        visit.is_failing = False
-        for part in parts():
-            part.visible = visit.head is not None
+        finally:
+            for part in parts():
+                part.visible = visit.head is not None
         missing.visible = visit.head is None
 
-    visit.view.keep(read, every_s=limits.REFRESH_S)
+    visit.view.keep(read, every_s=limits.REFRESH_S).notice.classes("ts-first")  # hides the same error of other parts
     with card() as missing:
         subject = "agent" if agent.branch == "main" else f"branch, {formats.line(agent.branch)},"
         text(f"This {subject} was deleted, or has written nothing yet. It appears here once it has a log.")
@@ -120,10 +128,13 @@ def _questions(visit: Visit) -> None:
         return Row(words, note, identity=question.id, extra=partial(answer_button, visit.view, question))
 
     async def read() -> None:
-        if visit.is_failing:
-            return
         oldest = visit.view.client.questions(agent=visit.agent.name, limit=limits.AGENT_ITEMS)
-        questions = await take(oldest, limits.AGENT_ITEMS)
+        try:
+            questions = await take(oldest, limits.AGENT_ITEMS)
+        except Denied:
+            rows.show([], "")
+            box.visible = False
+            raise
         pages.show(rows, [row(each) for each in questions[pages.window(len(questions))]], len(questions), empty="")
         box.visible = bool(questions)
 
@@ -159,7 +170,7 @@ def _point_controls(visit: Visit) -> ui.element:
         field.classes("ts-field").on("keydown.enter", go_to)
         icon_button("arrow_back", "Select the mutation before", lambda: move(-1))
         icon_button("arrow_forward", "Select the next mutation", lambda: move(1))
-        live = tag("live", "good")
+        live = tag("live", "good").classes("ts-live")
         follow = ui.button("Follow the end", on_click=lambda: visit.select(None)).props("flat dense")
         place = ui.element().classes("ts-row no-wrap q-ml-auto")
     problem = Notice()

@@ -36,7 +36,7 @@ class Visit:
     Attributes:
         head: None until it is read, and while the log does not exist.
         point: None then too, and while the selected seq is outside the log.
-        is_failing: the last read of `head` failed, and the page shows why.
+        on_forget: replaces the parts that show the log by empty ones.
     """
 
     def __init__(self, view: View) -> None:
@@ -45,7 +45,7 @@ class Visit:
         self.selection = Selection.from_query(view.query)
         self.head: Head | None = None
         self.point: Point | None = None
-        self.is_failing = False
+        self.on_forget: Callable[[], object] = lambda: None
         self._jobs: list[Job] = []
         self._state: tuple[Hashable, JSON] | None = None
         self._reading_state = asyncio.Lock()
@@ -61,8 +61,19 @@ class Visit:
         """Read the extent of the log."""
         head = await read_head(self.agent, self.head)
         if head != self.head:
+            if self.head is not None and head.seq <= self.head.seq and head.branch.hash != self.head.branch.hash:
+                self.forget()  # deleted and written again between two reads
             self.head = head
             self.changed()
+
+    def forget(self) -> None:
+        """Drop all that was read of the log, here and in the browser: it may have been erased."""
+        if self.head is not None:
+            self.head = self.point = self._state = None
+            self.on_forget()
+            for job in [job for job in self._jobs if job.notice.is_deleted]:
+                job.cancel()
+                self._jobs.remove(job)
 
     async def read_point(self, head: Head) -> None:
         """Read the selected mutation."""
