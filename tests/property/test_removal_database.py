@@ -103,7 +103,7 @@ def content(database, of):
     return (
         [each[2:] for each in reads.mutations(of, 0, 1000).items],
         [(each[2:], each.position in pinned) for each in kept],
-        [replace(reads.read_state(of, at), checkpoint=None) for at in (*map(AtSeq, seqs), Head(), AtLastTurn())],
+        [reads.read_state(of, at)._replace(checkpoint=None) for at in (*map(AtSeq, seqs), Head(), AtLastTurn())],
         [(each.record[:3], each.record.ended_seq, each.end and each.end[2:]) for each in steps],
         reads.steps.open_turn(log),
     )

@@ -95,7 +95,7 @@ class Converter(Generic[SourceT, TargetT]):
         names: dict[str, Any] = {"_target": self.target}  # no field begins with "_"
         code = {name: name for name in self.given}
         for name, path, function in self.copied():
-            names[f"_to_{name}"] = function
+            names[f"_to_{name}"] = function._function if isinstance(function, Converter) else function  # noqa: SLF001 - saves a call
             code[name] = self._expression(name, path, has_function=function is not None)
         parameters = ", ".join(["_source", *(["*", *self.given] if self.given else [])])
         exec(f"def convert({parameters}): return _target({self._arguments(code)})", names)  # noqa: S102

@@ -333,7 +333,7 @@ def _append(request: state_pb2.AppendRequest, context: Context, timeout_s: float
     write = _write(request, context, timeout_s)
     if not request.HasField("checkpoint"):
         return write
-    return replace(write, checkpoint=_checkpoint_command(request.checkpoint, time_unix_ms=0, actor=write.actor))
+    return write._replace(checkpoint=_checkpoint_command(request.checkpoint, time_unix_ms=0, actor=write.actor))
 
 
 def _write(request: WriteRequest, context: Context, timeout_s: float) -> WriteOptions:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final, TypeAlias
 
 from tallystick.errors import Invalid
@@ -80,7 +79,7 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
     ) -> step_pb2.EndStepResponse:
         write = _write(request, context)
         if request.HasField("expected_seq"):
-            write = replace(write, expected_seq=request.expected_seq)
+            write = write._replace(expected_seq=request.expected_seq)
         done = await self._steps.complete(
             write,
             request.name,

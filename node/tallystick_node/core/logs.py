@@ -136,8 +136,7 @@ class DeletedEvent(NamedTuple):
     actor: str
 
 
-@dataclass(frozen=True, slots=True)
-class AppendResult:
+class AppendResult(NamedTuple):
     """The mutations `first_seq` to `last_seq` are committed; position, hash and time are those of the last one.
 
     `checkpoint` is the one that the same command took, if any.
@@ -292,7 +291,7 @@ def _append(tables: Tables, command: Append) -> Applied:
     if command.checkpoint is None:
         return Applied(appended, tuple(events))
     taken = _take_checkpoint(tables, log, command.checkpoint, document)
-    return Applied(replace(appended, checkpoint=taken), (*events, taken))
+    return Applied(appended._replace(checkpoint=taken), (*events, taken))
 
 
 def _replay_append(command: Append, event: MutationEvent | CheckpointEvent, known: RememberedKey) -> AppendResult:

@@ -177,7 +177,7 @@ def replay(tables: Tables, command: Transact, known: FirstAttempt) -> Transactio
     answers = [
         _recalled(tables, part, known.before + offset + len(part.mutations))
         if part.mutations
-        else replace(_seen(part), replayed=True)
+        else _seen(part)._replace(replayed=True)
         for part, offset in zip(command.parts, offsets, strict=True)
     ]
     return TransactionResult(max(answer.position for answer in answers), tuple(answers), replayed=True)

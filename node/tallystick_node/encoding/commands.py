@@ -59,7 +59,10 @@ _BATCH_OVERHEAD_BYTES: Final = 16
 
 def fingerprint(command: AgentCommand | StepCommand) -> bytes:
     """Return 16 bytes that identify a request, independent of its time, key and actor."""
-    message = _encode_keyed(without_observed_logs(command))
+    request = without_observed_logs(command)
+    if isinstance(request, Append):
+        return _hash(_append_request(request))
+    message = _encode_keyed(request)
     _body(message).ClearField("idempotency")
     return _fingerprint(message)
 
@@ -70,6 +73,8 @@ def encode_request(command: AgentCommand | StepCommand, key: str) -> bytes:
     Raises:
         Invalid: a name, a length or a JSON text breaks a rule.
     """
+    if key and isinstance(command, Append):
+        return _serialized(_append_with_key(command, key))
     message = _checked(command)
     if key:
         request = without_observed_logs(command)
@@ -77,15 +82,24 @@ def encode_request(command: AgentCommand | StepCommand, key: str) -> bytes:
         check_idempotency(known)
         body = _body(message)
         body.actor, body.epoch = command.actor, command.epoch
-        if isinstance(command, (Append, EndStep)):
+        if isinstance(command, EndStep):
             _encode_validation(body, command)
         if isinstance(command, BeginStep):
             body.has_named_effect = command.has_named_effect
-        if isinstance(command, Append):
-            _encode_checkpoint(body, command)
         body.idempotency.key, body.idempotency.fingerprint = known.key, known.fingerprint
         message.time_unix_ms = command.time_unix_ms
     return _serialized(message)
+
+
+def _append_with_key(command: Append, key: str) -> log_pb2.Command:
+    """Check and encode an append. Hot path: the fingerprint is taken before the fields of the attempt are added."""
+    _check_writer(command)
+    message = _append_request(command)
+    request = without_observed_logs(command)
+    known = Idempotency(key, _hash(message) if request is command else fingerprint(request))
+    _add_attempt(message, command, known)
+    check_idempotency(known)
+    return message
 
 
 def encode_command(command: Command) -> bytes:
@@ -122,8 +136,7 @@ def encode_command(command: Command) -> bytes:
 def _checked(command: AgentCommand | StepCommand) -> log_pb2.Command:
     if isinstance(command, (BeginStep, EndStep, BeginTurn, EndTurn)):
         return encode_step_command(command)
-    check_target(command.target)
-    check_bytes("actor", command.actor.encode(), limits.ACTOR_BYTES)
+    _check_writer(command)
     check_idempotency(command.idempotency)
     if isinstance(command, Checkpoint):
         check_name("name", command.name)
@@ -133,6 +146,11 @@ def _checked(command: AgentCommand | StepCommand) -> log_pb2.Command:
         if command.observed:
             admit_observed(common_pb2.Observed.FromString(command.observed))
     return _encode_keyed(command)
+
+
+def _check_writer(command: AgentCommand) -> None:
+    check_target(command.target)
+    check_bytes("actor", command.actor.encode(), limits.ACTOR_BYTES)
 
 
 def _serialized(message: log_pb2.Command) -> bytes:
@@ -146,13 +164,15 @@ def _fingerprint(message: log_pb2.Command) -> bytes:
     message.time_unix_ms = 0
     body = _body(message)
     body.actor, body.epoch = "", 0
-    if isinstance(body, (log_pb2.Append, log_pb2.EndStep)):
+    if isinstance(body, log_pb2.EndStep):
         body.ClearField("schemas")
         body.ClearField("head")
     if isinstance(body, log_pb2.BeginStep):
         body.ClearField("has_named_effect")  # a retry may come after the upgrade of the cluster
-    if isinstance(body, log_pb2.Append):
-        body.ClearField("checkpoint")  # a retry may append first, and take the checkpoint by a command of its own
+    return _hash(message)
+
+
+def _hash(message: log_pb2.Command) -> bytes:
     return hashlib.sha256(message.SerializeToString(deterministic=True)).digest()[:_FINGERPRINT_BYTES]
 
 
@@ -230,25 +250,34 @@ def _encode_keyed(command: AgentCommand | StepCommand) -> log_pb2.Command:
 
 
 def _encode_append(command: Append) -> log_pb2.Command:
-    """Encode an append. Hot path: messages are filled in place, since their constructors would copy them."""
-    message = log_pb2.Command(time_unix_ms=command.time_unix_ms)
-    body = message.append
-    target = body.target
-    target.namespace, target.agent, target.branch = command.target
-    body.epoch, body.actor = command.epoch, command.actor
-    body.mutations.extend([mutation.raw for mutation in command.mutations])
-    if command.idempotency is not None:
-        body.idempotency.key, body.idempotency.fingerprint = command.idempotency
-    if command.expected_seq is not None:
-        body.expected_seq = command.expected_seq
-    _encode_validation(body, command)
-    _encode_checkpoint(body, command)
+    message = _append_request(command)
+    _add_attempt(message, command, command.idempotency)
     return message
 
 
-def _encode_checkpoint(message: log_pb2.Append, command: Append) -> None:
-    if command.checkpoint is not None:
-        message.checkpoint.CopyFrom(_checked(command.checkpoint).checkpoint)
+def _append_request(command: Append) -> log_pb2.Command:
+    """Encode the fields that a fingerprint covers. Messages are filled in place, since constructors would copy them."""
+    message = log_pb2.Command()
+    body = message.append
+    target = body.target
+    target.namespace, target.agent, target.branch = command.target
+    body.mutations.extend([mutation.raw for mutation in command.mutations])
+    if command.expected_seq is not None:
+        body.expected_seq = command.expected_seq
+    return message
+
+
+def _add_attempt(message: log_pb2.Command, command: Append, known: Idempotency | None) -> None:
+    """Add the fields that may differ between the attempts of a request."""
+    message.time_unix_ms = command.time_unix_ms
+    body = message.append
+    body.epoch, body.actor = command.epoch, command.actor
+    if known is not None:
+        idempotency = body.idempotency
+        idempotency.key, idempotency.fingerprint = known
+    _encode_validation(body, command)
+    if command.checkpoint is not None:  # a retry may append first, and take the checkpoint by a command of its own
+        body.checkpoint.CopyFrom(_checked(command.checkpoint).checkpoint)
 
 
 def _encode_validation(message: log_pb2.Append | log_pb2.EndStep, command: Append | EndStep) -> None:

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from tallystick.errors import Refused
 from tallystick.v1 import state_pb2
@@ -45,8 +45,7 @@ from tallystick_node.storage.state.queries import At, AtLastTurn, StateQueries, 
 OutcomeT = TypeVar("OutcomeT", CheckpointResult, DeleteResult)
 
 
-@dataclass(frozen=True, slots=True)
-class WriteOptions:
+class WriteOptions(NamedTuple):
     """Fields that all writes have.
 
     Attributes:
@@ -237,8 +236,9 @@ class LogService:
 
     def _quick_state(self, target: Target) -> tuple[StateRead, int] | None:
         check_target(target)
-        state = self._reads.quick_state(target)
-        return None if state is None else (state, self._reads.registry.version_at(target, state.seq))
+        log = self._reads.log(target)
+        state = self._reads.quick_state(log)
+        return None if state is None else (state, self._reads.registry.version_at_head(log))
 
     async def read(self, target: Target, at: At, read_from: ReadOptions, tail_limit: int) -> RehydratedState:
         """Return the state at a point of the log, with the newest checkpoint before it and the mutations since.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -206,7 +205,7 @@ class ReadService:
             return None
         if selected.parts and not any(selected.parts):
             return None
-        return selected._replace(point=replace(selected.point, checkpoint=None))
+        return selected._replace(point=selected.point._replace(checkpoint=None))
 
     async def _select(self, reader: StateReader, target: Target, at: At, selection: Selection) -> Selected:
         return await self._access.looked_up_in_time(lambda: self._look_up(reader, target, at, selection))

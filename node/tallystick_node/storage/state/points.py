@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from tallystick_node.core.logs import CheckpointEvent
 
@@ -43,8 +43,7 @@ class AtLastTurn:
 At: TypeAlias = Head | AtSeq | AtCheckpoint | AtTime | AtLastTurn
 
 
-@dataclass(frozen=True, slots=True)
-class StateRead:
+class StateRead(NamedTuple):
     """A state as canonical JSON, with the mutation at `seq` and the newest checkpoint up to it.
 
     `hash` and `time_unix_ms` are those of the mutation, empty and 0 at seq 0. `oldest_seq` is the point from which on

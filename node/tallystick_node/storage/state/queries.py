@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Final
@@ -158,7 +158,7 @@ class StateQueries:
             read = found.read
             state = await self._past_states.get(found.line[0].log.number, read.seq, read.hash)
             if state is not None:
-                return replace(read, state=state)
+                return read._replace(state=state)
         raise Unavailable("this node is installing a copy of the state; retry", reason=Reason.BEHIND)
 
     def is_head_quick(self, target: Target) -> bool:
@@ -176,13 +176,8 @@ class StateQueries:
         found = self._find_state(target, at)
         return found if isinstance(found, StateRead) else self._rebuilt(found)
 
-    def quick_state(self, target: Target) -> StateRead | None:
-        """Return the newest state if it is in memory or its log is short, else None.
-
-        Raises:
-            NotFound: the log does not exist.
-        """
-        log = checks.find_log(self._tables, target)
+    def quick_state(self, log: LogRecord) -> StateRead | None:
+        """Return the newest state if it is in memory or its log is short, else None."""
         return self._in_memory(log) or self._of_short_log(log)
 
     def _in_memory(self, log: LogRecord) -> StateRead | None:
@@ -204,13 +199,13 @@ class StateQueries:
     def _find_state(self, target: Target, at: At) -> StateRead | _ToRebuild:
         log = checks.find_log(self._tables, target)
         if isinstance(at, Head):
-            read = self._in_memory(log) or self._of_short_log(log)
+            read = self.quick_state(log)
             if read is not None:
                 return read
         read = self.point(log, at)
         cached = self._tables.cached_document(log) if read.seq == log.seq else None
         if cached is not None:
-            return replace(read, state=canonical_json(cached.root))
+            return read._replace(state=canonical_json(cached.root))
         line = ancestry(self._sql, log)
         return _ToRebuild(read, line, rebuild_cost(self._sql, log, line))
 
@@ -246,11 +241,11 @@ class StateQueries:
     def _rebuilt(self, wanted: _ToRebuild) -> StateRead:
         log, read = wanted.line[0].log, wanted.read
         if read.seq == log.seq:
-            return replace(read, state=canonical_json(self._tables.document(log).root))
+            return read._replace(state=canonical_json(self._tables.document(log).root))
         rebuilt = rebuild(self._sql, wanted.line, read.seq)
         check_end(self._sql, log.number, rebuilt, read.hash)
         self._tables.replayed += rebuilt.replayed
-        return replace(read, state=canonical_json(rebuilt.document.root))
+        return read._replace(state=canonical_json(rebuilt.document.root))
 
     def seq_at(self, target: Target, at: At) -> int:
         """Return the sequence number of a point of a log.
