@@ -153,7 +153,7 @@ def _encode(value: JSONLike) -> bytes:
 def dumps(value: object, options: int = 0) -> bytes:
     """Do the same as `orjson.dumps`, for a value that may hold bytes."""
     text = orjson.dumps(value, default=_encode_extra_types, option=options)
-    if START_UTF8 not in text:
+    if text.isascii() or START_UTF8 not in text:
         return text
     return orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
 
@@ -209,7 +209,7 @@ def decode(text: bytes) -> JSON:
         value: JSON = orjson.loads(text)
     except orjson.JSONDecodeError as error:
         raise Corrupt(f"the node sent invalid JSON: {error}") from error
-    if START_UTF8 in text:
+    if not text.isascii() and START_UTF8 in text:  # the first test takes a tenth of the time of the second
         value = from_stored(value)
     return value
 

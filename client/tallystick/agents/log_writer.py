@@ -338,7 +338,8 @@ class LogWriter(LogReader):
             self._arguments.check(name, args, stacklevel=2)
             if looks_like_reference(loaded):
                 loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
-            return await self._steps.results.restored(decode(loaded), timeout_s)
+            result = decode(loaded)
+            return result if self._calls.guard is None else await self._steps.results.restored(result, timeout_s)
         if name in self._steps.retries:
             self._steps.retries.remove(name)
             on_failed = "retry"

@@ -33,7 +33,8 @@ class StepArguments:
         """Warn if a step that is completed had other arguments. Those that are not JSON are not compared."""
         before = self._known.get(name)
         if before is None:
-            self.record(name, args)
+            if len(self._known) < REMEMBERED:  # hot path when an agent resumes
+                self._known[name] = _encode(args, self._redact) if args else _NONE
             return
         now = _encode(args, self._redact)
         if before != now and before.digest and now.digest:

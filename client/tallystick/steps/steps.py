@@ -282,7 +282,7 @@ class Steps:
         ) as pages:
             async for page in pages:
                 results = _results_in(page)
-                found = {name: result for name, result in results.items() if name.startswith(prefix)}
+                found = {name: text for name, text in results.items() if name.startswith(prefix)} if prefix else results
                 size_bytes += sum(map(len, found.values()))
                 if size_bytes > LOADED_BYTES:
                     return loaded
@@ -348,6 +348,6 @@ def name_before(prefix: str) -> str:
 def _results_in(page: step_pb2.ListStepsResponse) -> dict[str, bytes]:
     """Return the results of the completed steps in a page by name."""
     if page.names:
-        return dict(zip(page.names, page.results, strict=True))
+        return dict(zip(page.names[:], page.results[:], strict=True))  # slices are faster than iterators
     # from an older node
     return {each.name: each.result for each in page.steps if each.status == step_pb2.STEP_STATUS_COMPLETED}

@@ -110,8 +110,8 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
             if request.as_lists:
                 return step_pb2.ListStepsResponse(
                     header=self._headers.make(),
-                    names=[each.name for each in results.items],
-                    results=[each.result for each in results.items],
+                    names=[name for name, _, _ in results.items],
+                    results=[result for _, _, result in results.items],
                     more=results.more,
                 )
             listed, more = [_completed(*each) for each in results.items], results.more

@@ -53,8 +53,9 @@ def event_sum(
     position: int, log: int, kind: int, seq: int, time_unix_ms: int, hash_: bytes, body: bytes, names: bytes
 ) -> int:
     """Return the checksum of an event, four times as fast as `row_sum`, because there are many events."""
-    head = b"%d %d %d %d %d %d " % (position, log, kind, seq, time_unix_ms, len(body))
-    return zlib.crc32(names, zlib.crc32(head, zlib.crc32(body, zlib.crc32(hash_))))
+    return zlib.crc32(
+        b"%b%b%d %d %d %d %d %d %b" % (hash_, body, position, log, kind, seq, time_unix_ms, len(body), names)
+    )
 
 
 def step_sum(columns: tuple[Column, ...]) -> int:

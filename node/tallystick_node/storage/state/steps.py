@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from tallystick_node.core import checks, limits
 from tallystick_node.core.logs import MutationEvent
@@ -159,12 +159,8 @@ class StepRead(NamedTuple):
     end: MutationEvent | None
 
 
-class StepReturnValue(NamedTuple):
-    """The return value of a completed step, as JSON text."""
-
-    name: str
-    attempt: int
-    result: bytes
+StepReturnValue: TypeAlias = tuple[str, int, bytes]
+"""Name, attempt and result (JSON text) of a completed step. A plain tuple, since a resuming agent needs thousands."""
 
 
 class StepQueries:
@@ -260,13 +256,13 @@ class StepQueries:
         checksum covers log, position, sequence number and time, and it names the step and the attempt.
         """
         rows = self._sql.each(_RESULTS, (log.number, after, int(StepStatus.COMPLETED), up_to))
-        last, named_by, names = after, "", checksum_names("", *log.target)
+        number, last, named_by, names = log.number, after, "", checksum_names("", *log.target)
         with closing(rows):
             for name, attempt, position, seq, time_unix_ms, actor, hash_, body, stored in rows:
                 try:
                     if actor != named_by:
                         named_by, names = actor, checksum_names(actor, *log.target)
-                    summed = event_sum(position, log.number, MUTATION, seq, time_unix_ms, hash_, body, names)
+                    summed = event_sum(position, number, MUTATION, seq, time_unix_ms, hash_, body, names)
                     is_valid = summed == stored and name > last
                     result = completed_result(body, name, attempt)
                 except (TypeError, Malformed):  # it is missing or damaged
@@ -275,7 +271,7 @@ class StepQueries:
                     raise DatabaseDamagedError(
                         self._sql.path, f"the mutation that ended step {name!r} does not match its checksum"
                     )
-                yield StepReturnValue(name, attempt, result)
+                yield name, attempt, result
                 last = name
 
     def _end(self, log: LogRecord, record: StepRecord, row: Row) -> MutationEvent | None:
@@ -304,7 +300,7 @@ def _first_of_each(streams: list[Generator[StepRead, None, None]]) -> Iterator[S
 
 
 def _result_bytes(read: StepReturnValue) -> int:
-    return len(read.result)
+    return len(read[2])
 
 
 def _end_bytes(read: StepRead) -> int:
