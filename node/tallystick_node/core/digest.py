@@ -33,10 +33,10 @@ def extend_digest(digest: bytes, index: int, applied: Iterable[Applied]) -> byte
     events = [event for each in applied for event in each.events]
     if not events:
         return digest
-    running = hashlib.sha256(digest + pack_u64(index))
+    parts = [digest, pack_u64(index)]
     for event in events:
-        running.update(pack_u64(event.position) + _hash_event(event))
-    return running.digest()
+        parts += pack_u64(event.position), event.hash if type(event) is MutationEvent else _hash_event(event)
+    return hashlib.sha256(b"".join(parts)).digest()
 
 
 def _hash_event(event: Event) -> bytes:

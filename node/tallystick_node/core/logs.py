@@ -181,20 +181,21 @@ def apply_mutations(document: EditableState, mutations: tuple[Mutation, ...]) ->
     """
     resolved: dict[int, Mutation] = {}
     for at, mutation in enumerate(mutations):
-        kept: dict[int, Operation] = {}
-        for index, operation in enumerate(mutation.operations):
-            try:
-                if not mutation.pieces:
+        try:
+            if not mutation.pieces:
+                for operation in mutation.operations:
                     apply_operation(document, operation)
-                elif not is_needless(document, operation):
+                continue
+            kept: dict[int, Operation] = {}
+            for index, operation in enumerate(mutation.operations):
+                if not is_needless(document, operation):
                     is_add = operation.kind is OperationKind.ADD
                     kept[index] = operation._replace(kind=OperationKind.SET) if is_add else operation
                     apply_operation(document, kept[index])
-            except Refused as refused:
-                refused.metadata.update(mutation=str(at), path=format_pointer(operation.tokens))
-                raise
-        if mutation.pieces:
-            resolved[at] = _with_operations(mutation, kept)
+        except Refused as refused:
+            refused.metadata.update(mutation=str(at), path=format_pointer(operation.tokens))
+            raise
+        resolved[at] = _with_operations(mutation, kept)
     if document.size_bytes > limits.STATE_BYTES:
         raise QuotaExceeded(
             f"the state would have {document.size_bytes} bytes",
@@ -221,8 +222,10 @@ def chain_mutations(
     for mutation in mutations:
         seq += 1
         position += 1
-        chained = hash_mutation(chained, seq, time_unix_ms, actor_bytes, mutation.raw)
-        events.append(MutationEvent(position, target, seq, time_unix_ms, actor, chained, mutation.raw))
+        raw = mutation.raw
+        chained = hash_mutation(chained, seq, time_unix_ms, actor_bytes, raw)
+        # Hot path: the constructor takes twice as long.
+        events.append(tuple.__new__(MutationEvent, (position, target, seq, time_unix_ms, actor, chained, raw)))
     return events
 
 
@@ -235,7 +238,7 @@ def next_log_record(
         hash=last.hash,
         time_unix_ms=last.time_unix_ms,
         position=last.position,
-        log_bytes=log.log_bytes + sum(len(mutation.raw) for mutation in mutations),
+        log_bytes=log.log_bytes + sum([len(mutation.raw) for mutation in mutations]),
         state_bytes=document.size_bytes,
     )
 

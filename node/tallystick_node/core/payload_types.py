@@ -288,7 +288,8 @@ def find_payload_ids(*texts: bytes) -> tuple[bytes, ...]:
 
 def may_name_payloads(text: bytes) -> bool:
     """Return whether a JSON text, or a message with such texts, may refer to payloads. Saves parsing most texts."""
-    return _WORD in text or _ESCAPE in text
+    # A search for one byte takes a tenth of the time.
+    return (_WORD[0] in text and _WORD in text) or (_ESCAPE[0] in text and _ESCAPE in text)
 
 
 def _named(value: JsonValue) -> Iterable[bytes]:

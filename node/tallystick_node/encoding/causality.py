@@ -84,10 +84,10 @@ def _without(mutation: Mutation, *, has_place: bool = False) -> Mutation:
         message = state_pb2.Mutation.FromString(mutation.raw)
     except DecodeError as error:
         raise Malformed(f"a mutation: {error}") from error
-    message.ClearField("observed")
-    message.ClearField("append_index")
-    message.ClearField("transaction_offset")
-    return mutation._replace(raw=message.SerializeToString(deterministic=True), observed=None)
+    if mutation.observed is not None:
+        message.ClearField("observed")
+    message.append_index = message.transaction_offset = 0
+    return Mutation(message.SerializeToString(), mutation.operations)  # a fingerprint covers only `raw`
 
 
 def _check_count(field: str, count: int, limit: int) -> None:

@@ -8,9 +8,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -33,11 +33,22 @@ RESERVED_KINDS: Final = ("step.", "turn.")
 STATE_KIND: Final = "state"
 """Kind of a mutation that changes the state; an empty kind means the same."""
 
+_TupleT = TypeVar("_TupleT", Operation, Mutation)
+
 _tokens: Final = lru_cache(limits.PATHS_IN_MEMORY)(parse_pointer)
 
 _KINDS: Final[Mapping[int, OperationKind]] = {int(kind): kind for kind in OperationKind}
 
+# Every mutation passes through here on every node. Two things save much of that time:
+# - `_new` makes a named tuple in half the time of its constructor. It needs all fields, in their order.
+# - `repeated[:]` and a loop take half the time of a loop over a repeated field.
+_new: Final[Callable[[type[_TupleT], tuple[object, ...]], _TupleT]] = tuple.__new__
+_parse: Final = state_pb2.Mutation.FromString
+
 _SET: Final = OperationKind.SET
+_DELETE: Final = OperationKind.DELETE
+_APPEND: Final = OperationKind.APPEND
+_INCREMENT: Final = OperationKind.INCREMENT
 _ADD: Final = OperationKind.ADD
 
 _OPERATION_TAG: Final = 0x12
@@ -53,26 +64,17 @@ def decode_mutation(raw: bytes) -> Mutation:
         UnsupportedFormat: this version does not know one of its operations.
     """
     try:
-        message = state_pb2.Mutation.FromString(raw)
+        message = _parse(raw)
     except DecodeError as error:
         raise Malformed(f"a mutation: {error}") from error
+    operations = []
     try:
-        operations = tuple(
-            [Operation(_KINDS[each.kind], _tokens(each.path), each.value) for each in message.operations]
-        )
+        for each in message.operations[:]:
+            operations.append(_new(Operation, (_KINDS[each.kind], _tokens(each.path), each.value)))  # noqa: PERF401
     except KeyError as unknown:
         raise UnsupportedFormat(f"unknown operation kind {unknown}") from None
     observed = observed_logs(message.observed) if message.HasField("observed") else None
-    return Mutation(
-        raw,
-        operations,
-        tuple(message.payloads),
-        observed,
-        message.schema_version,
-        _merged(message) if message.HasField("merged") else None,
-        _takes_back(message) if message.reverts or message.HasField("takes_back") else None,
-        find_pieces(raw, operations),
-    )
+    return _mutation(message, raw, tuple(operations), tuple(message.payloads[:]), observed)
 
 
 def find_pieces(raw: bytes, operations: Sequence[Operation]) -> tuple[bytes, ...]:
@@ -123,21 +125,18 @@ def admit_mutations(messages: Iterable[state_pb2.Mutation], transaction_offset: 
         Invalid: a mutation breaks a rule; `metadata["field"]` names the field, `metadata["mutation"]` is its index.
     """
     admitted: list[Mutation] = []
-    for message in messages:
-        if len(admitted) == limits.APPEND_MUTATIONS:
+    for index, message in enumerate(messages):
+        if index == limits.APPEND_MUTATIONS:
             raise _too_many("mutations", limits.APPEND_MUTATIONS)
-        if message.append_index != len(admitted):
-            message.append_index = len(admitted)
-        if message.transaction_offset != transaction_offset:
-            message.transaction_offset = transaction_offset
+        message.append_index, message.transaction_offset = index, transaction_offset
         try:
             admitted.append(validate_mutation(message))
         except Invalid as refused:
-            refused.metadata["mutation"] = str(len(admitted))
+            refused.metadata["mutation"] = str(index)
             raise
     if not admitted:
         raise Invalid("an append needs at least one mutation", metadata={"field": "mutations"})
-    if sum(len(mutation.observed or ()) for mutation in admitted) > limits.APPEND_OBSERVED_LOGS:
+    if sum([len(mutation.observed) for mutation in admitted if mutation.observed]) > limits.APPEND_OBSERVED_LOGS:
         raise _too_many("observed.logs", limits.APPEND_OBSERVED_LOGS)
     return tuple(admitted)
 
@@ -163,7 +162,7 @@ def validate_mutation(message: state_pb2.Mutation) -> Mutation:
     if not kind or kind == STATE_KIND:
         if message.payload:
             raise Invalid("only events of a custom kind can have a payload", metadata={"field": "payload"})
-        return _admitted(message, raw, admit_operations(message.operations), observed)
+        return _admitted(message, raw, admit_operations(message.operations[:]), observed)
     check_name("kind", kind)
     if kind.startswith(RESERVED_KINDS):
         raise Invalid(
@@ -210,16 +209,20 @@ def _admitted(
         message.ClearField("payloads")
         message.payloads.extend(payloads)
         raw = serialize_mutation(message)
-    return Mutation(
-        raw,
-        operations,
-        payloads,
-        observed,
-        message.schema_version,
-        _merged(message) if message.HasField("merged") else None,
-        _takes_back(message) if message.reverts or message.HasField("takes_back") else None,
-        find_pieces(raw, operations),
-    )
+    return _mutation(message, raw, operations, payloads, observed)
+
+
+def _mutation(
+    message: state_pb2.Mutation,
+    raw: bytes,
+    operations: tuple[Operation, ...],
+    payloads: tuple[bytes, ...],
+    observed: tuple[ObservedLog, ...] | None,
+) -> Mutation:
+    merged = _merged(message) if message.HasField("merged") else None
+    takes_back = _takes_back(message) if message.reverts or message.HasField("takes_back") else None
+    pieces = find_pieces(raw, operations)
+    return _new(Mutation, (raw, operations, payloads, observed, message.schema_version, merged, takes_back, pieces))
 
 
 def _merged(message: state_pb2.Mutation) -> MergedBranch:
@@ -235,7 +238,7 @@ def _takes_back(message: state_pb2.Mutation) -> SeqRange:
 
 def serialize_mutation(message: state_pb2.Mutation) -> bytes:
     """Return the bytes of a mutation that are hashed and stored. Raises `Invalid` if they are too many."""
-    raw = message.SerializeToString(deterministic=True)
+    raw = message.SerializeToString()  # `deterministic` only sorts maps, of which a mutation has none
     check_bytes("mutation", raw, limits.MUTATION_BYTES)
     return raw
 
@@ -250,7 +253,7 @@ def admit_operations(operations: Sequence[state_pb2.Operation]) -> tuple[Operati
         raise Invalid("a mutation of the state needs at least one operation", metadata={"field": "operations"})
     if len(operations) > limits.MUTATION_OPERATIONS:
         raise _too_many("operations", limits.MUTATION_OPERATIONS)
-    return tuple([_admit_operation(operation) for operation in operations])  # hot path: a generator is slower
+    return tuple(map(_admit_operation, operations))
 
 
 def _admit_operation(message: state_pb2.Operation) -> Operation:
@@ -264,7 +267,7 @@ def _admit_operation(message: state_pb2.Operation) -> Operation:
         _check_place(kind, tokens)
     value = message.value
     _admit_value(kind, tokens, value)
-    return Operation(kind, tokens, value)
+    return _new(Operation, (kind, tokens, value))
 
 
 def _check_place(kind: OperationKind, tokens: Tokens) -> None:
@@ -277,13 +280,13 @@ def _check_place(kind: OperationKind, tokens: Tokens) -> None:
 
 
 def _admit_value(kind: OperationKind, tokens: Tokens, text: bytes) -> None:
-    if kind is OperationKind.DELETE:
+    if kind is _DELETE:
         if text:
             raise _unfit("DELETE has no value", "value")
         return
-    nesting = len(tokens) + (1 if kind is OperationKind.APPEND else 0)
+    nesting = len(tokens) + (1 if kind is _APPEND else 0)
     value = parse_json(text, depth_limit=limits.JSON_DEPTH - nesting)
-    if kind is OperationKind.INCREMENT and (isinstance(value, bool) or not isinstance(value, (int, float))):
+    if kind is _INCREMENT and (isinstance(value, bool) or not isinstance(value, (int, float))):
         raise _unfit("INCREMENT: the value must be a number", "value")
 
 

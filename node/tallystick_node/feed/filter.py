@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from tallystick.errors import Invalid
 from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
+from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
 from tallystick_node.core.retention_types import RetentionEvent
 from tallystick_node.core.schemas import SchemaEvent
@@ -77,7 +78,7 @@ class Batch(NamedTuple):
 
 def counted_bytes(event: Event) -> int:
     """Return the size of an event as it counts for limits."""
-    return event_bytes(event) + _EVENT_OVERHEAD_BYTES
+    return (len(event.raw) if type(event) is MutationEvent else event_bytes(event)) + _EVENT_OVERHEAD_BYTES
 
 
 def select_events(events: Iterable[Event], wanted: EventFilter, cursor: int) -> Batch:

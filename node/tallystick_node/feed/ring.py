@@ -19,6 +19,7 @@ class EventRing:
 
     def __init__(self, position: int, max_events: int, max_bytes: int) -> None:
         self._slots: list[Event | None] = [None] * max_events
+        self._sizes = [0] * max_events  # of the events in the slots
         self._max_bytes = max_bytes
         self._size_bytes = 0
         self._floor = position
@@ -45,14 +46,14 @@ class EventRing:
             self._drop_to(self._head)
             self._floor = self._head = position
             return False
+        slots, sizes, count = self._slots, self._sizes, len(self._slots)
         for event in events:
-            if event.position - self._floor > len(self._slots):
-                self._drop_to(event.position - len(self._slots))
-            self._slots[event.position % len(self._slots)] = event
-            self._head = event.position
-            self._size_bytes += counted_bytes(event)
-            if isinstance(event, CheckpointDeletedEvent) and event.taken > self._floor:
+            slot, size_bytes = event.position % count, counted_bytes(event)
+            self._size_bytes += size_bytes - sizes[slot]
+            slots[slot], sizes[slot] = event, size_bytes
+            if type(event) is CheckpointDeletedEvent and event.taken > max(self._floor, event.position - count):
                 self._drop(event.taken)
+        self._floor, self._head = max(self._floor, position - count), position
         while self._size_bytes > self._max_bytes:
             self._drop_to(self._floor + 1)
         return True
@@ -71,7 +72,7 @@ class EventRing:
     def _leads_to(self, events: Sequence[Event], position: int) -> bool:
         if len(events) != position - self._head:
             return False
-        return all(event.position == expected for expected, event in enumerate(events, self._head + 1))
+        return [event.position for event in events] == list(range(self._head + 1, position + 1))
 
     def _drop_to(self, floor: int) -> None:
         for position in range(self._floor + 1, floor + 1):
@@ -80,7 +81,5 @@ class EventRing:
 
     def _drop(self, position: int) -> None:
         slot = position % len(self._slots)
-        event = self._slots[slot]
-        if event is not None:
-            self._size_bytes -= counted_bytes(event)
-            self._slots[slot] = None
+        self._size_bytes -= self._sizes[slot]
+        self._slots[slot], self._sizes[slot] = None, 0

@@ -27,7 +27,7 @@ from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
 Row: TypeAlias = tuple[Any, ...]
 """A row from sqlite3. The tables are STRICT, so its types are those of the schema."""
 
-Value: TypeAlias = int | str | bytes | None
+Value: TypeAlias = int | str | bytes | bytearray | None
 
 MAX_INTEGER: Final = 2**63 - 1
 """The largest integer in a column."""

@@ -6,8 +6,10 @@ tables. Other events have them in the column `body`, where a checkpoint has the 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import closing
-from typing import Final
+from itertools import chain
+from typing import Final, TypeAlias
 
 from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent
@@ -59,6 +61,15 @@ from tallystick_node.storage.state.sql_schema import (
     TEAM_CHECKPOINT_DELETED,
     WRITERS,
 )
+
+EventRow: TypeAlias = tuple[int, int, int, int, int, str, bytes | bytearray, bytes | bytearray, int]
+"""The columns of `events`."""
+
+_ROWS_AT_ONCE: Final = 50
+"""Rows of one INSERT, which saves a quarter of the time of each. `OR FAIL` saves the journal of the statement."""
+_VALUES: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_INSERT: Final = f"INSERT INTO events VALUES {_VALUES}"  # noqa: S608
+_INSERT_MANY: Final = "INSERT OR FAIL INTO events VALUES " + ", ".join([_VALUES] * _ROWS_AT_ONCE)
 
 EVENT_COLUMNS: Final = (
     "e.position, e.log, e.kind, e.seq, e.time_unix_ms, e.actor, e.hash, e.body, e.sum, l.namespace, l.agent, l.branch"
@@ -179,6 +190,16 @@ def mutation_of(sql: SqliteConnection, target: Target, row: Row) -> MutationEven
     if kind != MUTATION:  # a damaged index led to another row
         raise DatabaseDamagedError(sql.path, f"the event at position {position} is not a mutation")
     return MutationEvent(position, target, seq, time_unix_ms, actor, hash_, body)
+
+
+def insert_events(sql: SqliteConnection, rows: Sequence[EventRow]) -> None:
+    """Write rows of `events`. After an error the caller rolls the transaction back."""
+    rest = len(rows) % _ROWS_AT_ONCE
+    if len(rows) > rest:
+        starts = range(0, len(rows) - rest, _ROWS_AT_ONCE)
+        sql.execute_many(_INSERT_MANY, [tuple(chain.from_iterable(rows[at : at + _ROWS_AT_ONCE])) for at in starts])
+    if rest:
+        sql.execute_many(_INSERT, rows[-rest:])
 
 
 def event_bytes(event: Event) -> int:

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
@@ -35,7 +35,7 @@ from tallystick_node.storage.state.checkpoint_deletions import SqlCheckpointDele
 from tallystick_node.storage.state.contexts import SqlContextTables
 from tallystick_node.storage.state.copies import SqlCopyTables
 from tallystick_node.storage.state.erasures import SqlErasureTables, hashed_key
-from tallystick_node.storage.state.events import find_event
+from tallystick_node.storage.state.events import EventRow, find_event, insert_events
 from tallystick_node.storage.state.head_cache import Heads
 from tallystick_node.storage.state.keys_in_use import KeysInUse
 from tallystick_node.storage.state.leases import SqlLeaseTables
@@ -79,8 +79,6 @@ from tallystick_node.storage.state.sql_schema import (
 )
 from tallystick_node.storage.state.steps import SqlStepTables
 from tallystick_node.storage.state.teams import SqlTeamTables
-
-EventRow: TypeAlias = tuple[int, int, int, int, int, str, bytes, bytes, int]
 
 _NO_LOG: Final = 0
 _NO_NAMES: Final = (None, None, None)
@@ -179,7 +177,7 @@ class SqlTables:
         self.leases.flush()
         self.waiting_bytes = 0
         if self._events:
-            self._sql.execute_many("INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", self._events)
+            insert_events(self._sql, self._events)
             self._events.clear()
         if self._keys:
             rows = [
@@ -269,18 +267,14 @@ class SqlTables:
             self.add_log_event(log_number, PINNED, event, NO_HASH, pinned_body(event))
 
     def add_mutations(self, log_number: int, events: Sequence[MutationEvent]) -> None:
-        names = checksum_names(events[0].actor, *events[0].target)
-        self._events.extend(
-            [
-                (
-                    *(position, log_number, MUTATION, seq, time_unix_ms, actor, hash_, raw),
-                    event_sum(position, log_number, MUTATION, seq, time_unix_ms, hash_, raw, names),
-                )
-                for position, _, seq, time_unix_ms, actor, hash_, raw in events
-            ]
-        )
+        names, rows, size_bytes = checksum_names(events[0].actor, *events[0].target), self._events, 0
+        for position, _, seq, time_ms, actor, hash_, raw in events:
+            total = event_sum(position, log_number, MUTATION, seq, time_ms, hash_, raw, names)
+            # `sqlite3` looks for an adapter of each `bytes`, but not of a `bytearray`.
+            rows.append((position, log_number, MUTATION, seq, time_ms, actor, bytearray(hash_), bytearray(raw), total))
+            size_bytes += len(raw)
         self.position = events[-1].position
-        self.waiting_bytes += sum([len(event.raw) for event in events])
+        self.waiting_bytes += size_bytes
 
     def add_checkpoint(self, log_number: int, event: CheckpointEvent) -> None:
         body, row = encode_checkpoint(log_number, event)
