@@ -68,6 +68,7 @@ def replace(state: JSONLike) -> Operation:
 
 
 def _pointer(path: str) -> str:
-    if _POINTER.fullmatch(path) is None:
+    is_plain = path[:1] == "/" and "~" not in path  # the pattern takes five times as long
+    if not is_plain and _POINTER.fullmatch(path) is None:
         raise Invalid(f"not a JSON Pointer: {path!r}", reason=Reason.INVALID_POINTER, metadata={"path": path})
     return path

@@ -86,8 +86,9 @@ def mutation_message(mutation: Mutation) -> state_pb2.Mutation:
 
 def add_mutations(request: state_pb2.AppendRequest, mutations: Iterable[Mutation]) -> None:
     """Add mutations to a request. This takes a third of the time of copying their messages."""
+    add = request.mutations.add
     for mutation in mutations:
-        _fill_mutation(request.mutations.add(), mutation)
+        _fill_mutation(add(), mutation)
 
 
 def _fill_mutation(message: state_pb2.Mutation, mutation: Mutation) -> None:
@@ -114,7 +115,8 @@ def _set_fields(message: state_pb2.Mutation, mutation: Mutation) -> None:
     """Fill a message. Only fields with a value are set, since setting a field costs more than checking it."""
     message.kind = mutation.kind
     for operation in mutation.operations:
-        message.operations.add(kind=_KINDS[operation.kind], path=operation.path, value=operation.value_json)
+        added = message.operations.add()  # keyword arguments are slower
+        added.kind, added.path, added.value = _KINDS[operation.kind], operation.path, operation.value_json
     if mutation.payload_json:
         message.payload = mutation.payload_json
     if mutation.cause:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -24,6 +25,11 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, S
 from tallystick_node.core.types import MAIN, Mutation
 from tallystick_node.encoding.errors import Malformed
 from tallystick_node.encoding.fields import check_bytes
+
+_PLACES: Final = tuple(
+    state_pb2.Mutation(append_index=index).SerializeToString() for index in range(limits.APPEND_MUTATIONS)
+)
+"""The serialized `append_index` of each mutation of an append."""
 
 
 def admit_observed(message: common_pb2.Observed) -> tuple[ObservedLog, ...]:
@@ -57,7 +63,14 @@ def observed_logs(message: common_pb2.Observed) -> tuple[ObservedLog, ...]:
 
 def without_observed(mutations: Sequence[Mutation]) -> tuple[Mutation, ...]:
     """Return the mutations of an append, or of a part of a transaction, without observations and their places."""
-    return tuple([_without(mutation, has_place=True) for mutation in mutations])
+    stripped = []
+    for place, mutation in zip(_PLACES, mutations, strict=False):
+        # Hot path: if the index is the last field, as in most appends, cutting it off saves parsing the mutation.
+        raw = mutation.raw.removesuffix(place)
+        is_last = mutation.observed is None and mutation.merged is None and mutation.takes_back is None
+        is_cut = is_last and len(raw) < len(mutation.raw)
+        stripped.append(Mutation(raw, mutation.operations) if is_cut else _without(mutation, has_place=True))
+    return tuple(stripped)
 
 
 def without_observed_logs(command: AgentCommand | StepCommand) -> AgentCommand | StepCommand:

@@ -43,7 +43,7 @@ from tallystick_node.encoding.contexts import encode_context_command
 from tallystick_node.encoding.errors import Malformed
 from tallystick_node.encoding.fields import check_bytes, check_idempotency, check_metadata, check_number, check_target
 from tallystick_node.encoding.leases import encode_lease_command
-from tallystick_node.encoding.mutations import decode_mutation
+from tallystick_node.encoding.mutations import decode_mutations
 from tallystick_node.encoding.payloads import encode_payload_command
 from tallystick_node.encoding.receipts import decode_agent_deletions, encode_erasure, encode_receipt_command
 from tallystick_node.encoding.retention import encode_retention_command
@@ -293,7 +293,7 @@ def _decode_append(time_unix_ms: int, message: log_pb2.Append) -> Append:
     return Append(
         time_unix_ms,
         Target(target.namespace, target.agent, target.branch),
-        tuple([decode_mutation(raw) for raw in message.mutations]),
+        decode_mutations(message.mutations[:]),
         Idempotency(known.key, known.fingerprint) if message.HasField("idempotency") else None,
         message.expected_seq if message.HasField("expected_seq") else None,
         message.epoch,

@@ -51,6 +51,16 @@ _APPEND: Final = OperationKind.APPEND
 _INCREMENT: Final = OperationKind.INCREMENT
 _ADD: Final = OperationKind.ADD
 
+_MANY: Final = 4
+"""Number of mutations from which it is faster to parse them together."""
+_PLAIN_FIELDS: Final = frozenset(
+    {"kind", "operations", "payload", "cause", "trace_id", "id", "append_index", "transaction_offset"}
+)
+"""The fields of a mutation that leave all of `Mutation` but `raw` and `operations` at the defaults."""
+_PLAIN_KINDS: Final = frozenset(_KINDS) - {int(_ADD)}
+_END: Final = state_pb2.Mutation(operations=[state_pb2.Operation()]).SerializeToString()
+"""An operation without a kind, which marks the end of a mutation among joined ones."""
+
 _OPERATION_TAG: Final = 0x12
 _KIND_ADD: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_ADD).SerializeToString()
 _KIND_SET: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_SET).SerializeToString()
@@ -75,6 +85,43 @@ def decode_mutation(raw: bytes) -> Mutation:
         raise UnsupportedFormat(f"unknown operation kind {unknown}") from None
     observed = observed_logs(message.observed) if message.HasField("observed") else None
     return _mutation(message, raw, tuple(operations), tuple(message.payloads[:]), observed)
+
+
+def decode_mutations(raws: Sequence[bytes]) -> tuple[Mutation, ...]:
+    """Return `decode_mutation` of each. Many plain ones take a third of its time."""
+    plain = _decode_plain(raws) if len(raws) >= _MANY else None
+    return tuple(map(decode_mutation, raws) if plain is None else plain)
+
+
+def _decode_plain(raws: Sequence[bytes]) -> list[Mutation] | None:
+    """Decode mutations of which only the operations matter, and none is an ADD. None if there are others."""
+    together = _merge_plain(_END.join([*raws, b""]))
+    if together is None:
+        return None
+    mutations: list[Mutation] = []
+    operations: list[Operation] = []
+    for each in together.operations[:]:
+        number = each.kind
+        if number in _PLAIN_KINDS:
+            operations.append(_new(Operation, (_KINDS[number], _tokens(each.path), each.value)))
+        elif number or len(mutations) == len(raws):
+            return None
+        else:
+            mutations.append(_new(Mutation, (raws[len(mutations)], tuple(operations), (), None, 0, None, None, ())))
+            operations.clear()
+    return mutations if len(mutations) == len(raws) else None
+
+
+def _merge_plain(joined: bytes) -> state_pb2.Mutation | None:
+    """Parse joined mutations as one. None if any of them has a field that is not plain.
+
+    Protobuf merges them: the result has the operations of all in order, and each field that any of them has.
+    """
+    try:
+        together = _parse(joined)
+    except DecodeError:
+        return None
+    return together if all(field.name in _PLAIN_FIELDS for field, _ in together.ListFields()) else None
 
 
 def find_pieces(raw: bytes, operations: Sequence[Operation]) -> tuple[bytes, ...]:
