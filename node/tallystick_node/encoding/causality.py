@@ -62,9 +62,12 @@ def observed_logs(message: common_pb2.Observed) -> tuple[ObservedLog, ...]:
 
 
 def without_observed(mutations: Sequence[Mutation]) -> tuple[Mutation, ...]:
-    """Return the mutations of an append, or of a part of a transaction, without observations and their places."""
+    """Return the mutations of an append, or of a part of a transaction, without observations and their places.
+
+    They are those that `admit_mutations` returned: each has its index.
+    """
     stripped = []
-    for place, mutation in zip(_PLACES, mutations, strict=False):
+    for place, mutation in zip(_PLACES[: len(mutations)], mutations, strict=True):
         # Hot path: if the index is the last field, as in most appends, cutting it off saves parsing the mutation.
         raw = mutation.raw.removesuffix(place)
         is_last = mutation.observed is None and mutation.merged is None and mutation.takes_back is None

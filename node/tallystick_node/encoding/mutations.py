@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -53,9 +53,9 @@ _ADD: Final = OperationKind.ADD
 
 _MANY: Final = 4
 """Number of mutations from which it is faster to parse them together."""
-_PLAIN_FIELDS: Final = frozenset(
-    {"kind", "operations", "payload", "cause", "trace_id", "id", "append_index", "transaction_offset"}
-)
+_CHANGE_FIELDS: Final = frozenset({"kind", "operations", "cause", "append_index", "transaction_offset"})
+"""The fields that `_admit_plain` checks or needs not check."""
+_PLAIN_FIELDS: Final = _CHANGE_FIELDS | {"payload", "trace_id", "id"}
 """The fields of a mutation that leave all of `Mutation` but `raw` and `operations` at the defaults."""
 _PLAIN_KINDS: Final = frozenset(_KINDS) - {int(_ADD)}
 _END: Final = state_pb2.Mutation(operations=[state_pb2.Operation()]).SerializeToString()
@@ -95,7 +95,7 @@ def decode_mutations(raws: Sequence[bytes]) -> tuple[Mutation, ...]:
 
 def _decode_plain(raws: Sequence[bytes]) -> list[Mutation] | None:
     """Decode mutations of which only the operations matter, and none is an ADD. None if there are others."""
-    together = _merge_plain(_END.join([*raws, b""]))
+    together = _merge(_END.join([*raws, b""]), _PLAIN_FIELDS)
     if together is None:
         return None
     mutations: list[Mutation] = []
@@ -112,8 +112,8 @@ def _decode_plain(raws: Sequence[bytes]) -> list[Mutation] | None:
     return mutations if len(mutations) == len(raws) else None
 
 
-def _merge_plain(joined: bytes) -> state_pb2.Mutation | None:
-    """Parse joined mutations as one. None if any of them has a field that is not plain.
+def _merge(joined: bytes, allowed: frozenset[str]) -> state_pb2.Mutation | None:
+    """Parse joined mutations as one. None if any of them has a field that is not allowed.
 
     Protobuf merges them: the result has the operations of all in order, and each field that any of them has.
     """
@@ -121,7 +121,7 @@ def _merge_plain(joined: bytes) -> state_pb2.Mutation | None:
         together = _parse(joined)
     except DecodeError:
         return None
-    return together if all(field.name in _PLAIN_FIELDS for field, _ in together.ListFields()) else None
+    return together if all(field.name in allowed for field, _ in together.ListFields()) else None
 
 
 def find_pieces(raw: bytes, operations: Sequence[Operation]) -> tuple[bytes, ...]:
@@ -162,7 +162,7 @@ def mutations_before(raw: bytes) -> int:
     return message.append_index + message.transaction_offset
 
 
-def admit_mutations(messages: Iterable[state_pb2.Mutation], transaction_offset: int = 0) -> tuple[Mutation, ...]:
+def admit_mutations(messages: Sequence[state_pb2.Mutation], transaction_offset: int = 0) -> tuple[Mutation, ...]:
     """Check and encode the mutations of an append, or of a part of a transaction.
 
     Args:
@@ -171,11 +171,15 @@ def admit_mutations(messages: Iterable[state_pb2.Mutation], transaction_offset: 
     Raises:
         Invalid: a mutation breaks a rule; `metadata["field"]` names the field, `metadata["mutation"]` is its index.
     """
+    messages = messages[: limits.APPEND_MUTATIONS + 1]
+    for index, message in enumerate(messages):
+        message.append_index, message.transaction_offset = index, transaction_offset
+    if _MANY <= len(messages) <= limits.APPEND_MUTATIONS and (plain := _admit_plain(messages)):
+        return plain
     admitted: list[Mutation] = []
     for index, message in enumerate(messages):
         if index == limits.APPEND_MUTATIONS:
             raise _too_many("mutations", limits.APPEND_MUTATIONS)
-        message.append_index, message.transaction_offset = index, transaction_offset
         try:
             admitted.append(validate_mutation(message))
         except Invalid as refused:
@@ -185,6 +189,26 @@ def admit_mutations(messages: Iterable[state_pb2.Mutation], transaction_offset: 
         raise Invalid("an append needs at least one mutation", metadata={"field": "mutations"})
     if sum([len(mutation.observed) for mutation in admitted if mutation.observed]) > limits.APPEND_OBSERVED_LOGS:
         raise _too_many("observed.logs", limits.APPEND_OBSERVED_LOGS)
+    return tuple(admitted)
+
+
+def _admit_plain(messages: Sequence[state_pb2.Mutation]) -> tuple[Mutation, ...]:
+    """Return `validate_mutation` of each in half its time, if all are valid and only change the state. Else nothing."""
+    raws = [message.SerializeToString() for message in messages]
+    joined = b"".join(raws)
+    if max(map(len, raws)) > limits.MUTATION_BYTES or may_name_payloads(joined):
+        return ()
+    if _merge(joined, _CHANGE_FIELDS) is None:
+        return ()
+    admitted = []
+    for message, raw in zip(messages, raws, strict=True):
+        if message.kind not in {"", STATE_KIND} or len(message.cause.encode()) > limits.CAUSE_BYTES:
+            return ()
+        try:
+            operations = admit_operations(message.operations[:])
+        except Invalid:
+            return ()
+        admitted.append(_new(Mutation, (raw, operations, (), None, 0, None, None, find_pieces(raw, operations))))
     return tuple(admitted)
 
 
