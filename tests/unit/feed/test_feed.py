@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, aclosing
 import pytest
 
 from tallystick.errors import Compacted, Invalid, Overloaded, Reason, Unavailable
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.feed.feed import MARK_AFTER_EVENTS, EventHistory, Feed
 from tallystick_node.feed.filter import (
@@ -335,3 +336,22 @@ async def test_a_thousand_idle_watches_cost_an_event_nothing() -> None:
     assert looks == [1000], "one woken, and it looks at one event"
     feed.close()
     await asyncio.gather(*waiting, return_exceptions=True)
+
+
+def test_a_full_ring_counts_only_the_events_that_it_holds() -> None:
+    ring = EventRing(0, 4, 1_000_000)
+    events = [mutation(position, size_bytes=position) for position in range(1, 12)]
+    assert ring.extend(events[:2], 2)
+    assert ring.extend(events[2:], 11)
+    assert list(ring.after(ring.floor)) == events[-4:]
+    assert ring.size_bytes == sum(map(counted_bytes, events[-4:]))
+    ring.clear()
+    assert ring.size_bytes == 0
+
+
+@pytest.mark.parametrize(("taken", "held"), [(1, [2, 3, 4, 5]), (2, [3, 4, 5])])
+def test_a_deleted_checkpoint_empties_only_its_own_slot(taken: int, held: list[int]) -> None:
+    ring = EventRing(0, 4, 1_000_000)
+    deleted = CheckpointDeletedEvent._make([0] * len(CheckpointDeletedEvent._fields))._replace(position=5, taken=taken)
+    assert ring.extend([*map(mutation, range(1, 5)), deleted], 5)
+    assert [event.position for event in ring.after(ring.floor)] == held

@@ -69,7 +69,7 @@ _ROWS_AT_ONCE: Final = 50
 """Rows of one INSERT, which saves a quarter of the time of each. `OR FAIL` saves the journal of the statement."""
 _VALUES: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _INSERT: Final = f"INSERT INTO events VALUES {_VALUES}"  # noqa: S608
-_INSERT_MANY: Final = "INSERT OR FAIL INTO events VALUES " + ", ".join([_VALUES] * _ROWS_AT_ONCE)
+_INSERT_MANY: Final = "INSERT OR FAIL INTO events VALUES " + ", ".join([_VALUES] * _ROWS_AT_ONCE)  # noqa: S608
 
 EVENT_COLUMNS: Final = (
     "e.position, e.log, e.kind, e.seq, e.time_unix_ms, e.actor, e.hash, e.body, e.sum, l.namespace, l.agent, l.branch"
