@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import zlib
+
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallystick_node.storage.checksums import key_sum, log_sum, row_sum
+from tallystick_node.storage.checksums import event_sum, key_sum, log_sum, row_sum
 
 NUMBERS = st.integers(0, 2**63 - 1)
 HASHES = st.binary(max_size=40)
@@ -20,3 +22,9 @@ def test_sum_of_a_key(log: int, key: str, number: int, fingerprint: bytes, posit
 @given(st.tuples(NUMBERS, st.text(), st.text(), st.text(), NUMBERS), HASHES, st.tuples(NUMBERS, st.text(), NUMBERS))
 def test_sum_of_a_log(before: tuple[int, str, str, str, int], hash_: bytes, behind: tuple[int | str, ...]) -> None:
     assert log_sum(before, hash_, behind) == row_sum(*before, hash_, *behind)
+
+
+@given(st.tuples(NUMBERS, NUMBERS, NUMBERS, NUMBERS, NUMBERS), HASHES, st.binary(), st.binary())
+def test_sum_of_an_event(numbers: tuple[int, int, int, int, int], hash_: bytes, body: bytes, names: bytes) -> None:
+    head = "".join(f"{number} " for number in (*numbers, len(body))).encode()
+    assert event_sum(*numbers, hash_, body, names) == zlib.crc32(hash_ + body + head + names)

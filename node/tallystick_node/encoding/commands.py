@@ -96,7 +96,7 @@ def _append_with_key(command: Append, key: str) -> log_pb2.Command:
     _check_writer(command)
     message = _append_request(command)
     request = without_observed_logs(command)
-    known = Idempotency(key, _hash(message) if request is command else fingerprint(request))
+    known = Idempotency(key, _hash(message if request is command else _append_request(request)))
     _add_attempt(message, command, known)
     check_idempotency(known)
     return message
