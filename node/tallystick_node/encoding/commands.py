@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
@@ -95,7 +95,7 @@ def _append_with_key(command: Append, key: str) -> log_pb2.Command:
     """Check and encode an append. Hot path: the fingerprint is taken before the fields of the attempt are added."""
     _check_writer(command)
     message = _append_request(command)
-    request = without_observed_logs(command)
+    request = cast("Append", without_observed_logs(command))
     known = Idempotency(key, _hash(message if request is command else _append_request(request)))
     _add_attempt(message, command, known)
     check_idempotency(known)

@@ -27,7 +27,7 @@ from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
 Row: TypeAlias = tuple[Any, ...]
 """A row from sqlite3. The tables are STRICT, so its types are those of the schema."""
 
-Value: TypeAlias = int | str | bytes | bytearray | None
+Value: TypeAlias = int | str | bytes | None
 
 MAX_INTEGER: Final = 2**63 - 1
 """The largest integer in a column."""
@@ -162,7 +162,7 @@ class SqliteConnection:
         except self._failures as error:
             raise self._translate(error) from error
 
-    def execute_many(self, statement: str, rows: Iterable[tuple[Value, ...]]) -> None:
+    def execute_many(self, statement: str, rows: Iterable[tuple[Value | bytearray, ...]]) -> None:
         """Run a statement for each row of values."""
         self.prepare()
         try:
