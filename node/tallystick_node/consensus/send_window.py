@@ -27,6 +27,8 @@ class SendWindow:
     """Last index and size of each message with entries."""
     _used_bytes: int = 0
     _answered_s: float = 0.0
+    _heartbeat_index: int | None = None
+    """Index that the answer to a heartbeat confirms, if one was sent after all entries."""
 
     def sent(self, last_index: int, size_bytes: int, now_s: float) -> None:
         """Add a message with entries."""
@@ -34,6 +36,20 @@ class SendWindow:
             self._answered_s = now_s
         self._sent.append((last_index, size_bytes))
         self._used_bytes += size_bytes
+        self._heartbeat_index = None
+
+    def heartbeat_sent(self, prev_index: int, now_s: float) -> None:
+        """Record a heartbeat that was sent because the window is full."""
+        self.last_sent_s, self._heartbeat_index = now_s, prev_index
+
+    def drop_lost(self, index: int) -> None:
+        """Remove all messages if this index is the answer to a heartbeat that was sent after them.
+
+        Answers arrive in order, so the missing ones were lost. They use a link of their own, which may have been down
+        while the link to the peer was not.
+        """
+        if index == self._heartbeat_index:
+            self._clear()
 
     def acknowledged(self, index: int, now_s: float) -> None:
         """Remove the messages up to this index, which the peer has on disk."""
@@ -41,14 +57,17 @@ class SendWindow:
         self._answered_s = now_s
         while self._sent and self._sent[0][0] <= index:
             self._used_bytes -= self._sent.popleft()[1]
+        self.drop_lost(index)
 
     def is_full(self, now_s: float) -> bool:
         """Whether to wait for an answer. After a long silence, sent entries count as lost.
 
-        A broken link starts a new window, so without one only an overloaded peer loses messages. The timeout is long,
-        so that a slow peer does not get the same entries repeatedly.
+        The timeout is long, so that a slow peer does not get the same entries repeatedly.
         """
         if self._sent and now_s - self._answered_s >= SEND_WINDOW_TIMEOUT_S:
-            self._sent.clear()
-            self._used_bytes = 0
+            self._clear()
         return bool(self._sent) if self.probing else self._used_bytes >= SEND_WINDOW_BYTES
+
+    def _clear(self) -> None:
+        self._sent.clear()
+        self._used_bytes = 0

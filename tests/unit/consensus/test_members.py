@@ -11,7 +11,6 @@ from tallystick_node.consensus.member_changes import LEARNER_LAG_ENTRIES, Leader
 from tallystick_node.consensus.members import MAX_MEMBERS, Members, decode_members
 from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.proposals import Applied, Refused
-from tallystick_node.consensus.settings import SEND_WINDOW_TIMEOUT_S
 from tests.unit.consensus.helpers import Group, Member, append, voters
 
 ADD, PROMOTE, REMOVE = MemberChange.KIND_ADD, MemberChange.KIND_PROMOTE, MemberChange.KIND_REMOVE
@@ -269,7 +268,7 @@ def test_a_node_that_knows_nothing_of_its_leader_follows_it() -> None:
     group.wait(0.5)
     assert group.members["d"].kernel.is_leader
     group.cut.clear()
-    group.wait(SEND_WINDOW_TIMEOUT_S + 1.0)  # the links never broke: what was lost must be missed first
+    group.wait(1.0)
     assert group.members[away].kernel.leader_id == "d"
     assert group.members[away].replica.members.voter_ids == ("a", "b", "c", "d")
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage
 from tallystick_node.consensus.interfaces import CommittedEntry
 from tallystick_node.consensus.proposals import Undecided
-from tallystick_node.consensus.settings import SEND_WINDOW_TIMEOUT_S
 from tests.unit.consensus.helpers import TUNING, Group, Member, append, bodies, install
 
 SHORT = replace(TUNING, journal_tail_entries=4, journal_kept_bytes=0)
@@ -29,7 +28,7 @@ def _group_with_a_laggard() -> tuple[Group, Member, Member]:
     leader.replica.compact()
     assert leader.journal.first_index > laggard.journal.last_index + 1
     group.cut.clear()
-    group.wait(SEND_WINDOW_TIMEOUT_S + 1.0)  # the links never broke: what was lost must be missed first
+    group.wait(1.0)
     return group, leader, laggard
 
 

@@ -63,10 +63,10 @@ class LogReplication(Membership):
         for node in self._blocked_peers if self.is_leader else ():
             window = self._windows[node]
             if self._clock() - window.last_sent_s >= self._tuning.heartbeat_s:
-                window.last_sent_s = self._clock()
                 beat = AppendEntries(
                     prev_index=self._heartbeat_index(node), slowest_index=self.slowest_index, round=self.round
                 )
+                window.heartbeat_sent(beat.prev_index, self._clock())
                 beat.prev_term = self._raft_log.term_at(beat.prev_index)
                 beat.commit_index = min(self.commit_index, beat.prev_index)
                 self._outbox.messages.append((node.id, RaftMessage(term=self.term, append_entries=beat)))
@@ -92,9 +92,11 @@ class LogReplication(Membership):
             self._SyncObj__raftNextIndex[peer] = min(self._SyncObj__raftNextIndex[peer], log_end)
             self._send_by(0.0)  # find the first conflicting entry without waiting
             return
-        # While a peer is probed, ignore answers that confirm no new entry, such as those to heartbeats.
+        # Answers that confirm no new entry, such as those to heartbeats, do not end the probing of a peer.
         if not window.probing or reply.next_index >= next_index or reply.next_index > known_index + 1:
             window.acknowledged(reply.next_index - 1, self._clock())
+        else:
+            window.drop_lost(reply.next_index - 1)
         if self._SyncObj__raftNextIndex[peer] < next_index:
             # later entries were sent already: do not send them again
             self._SyncObj__raftNextIndex[peer] = next_index
