@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import importlib
 import logging
 import statistics
 import tempfile
@@ -12,11 +11,12 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import tallystick
 from tallystick import Client, ops
 from tests.bench import machine
+from tests.bench.console_pages import page_times_ms
 from tests.bench.console_store import LONG, NAMESPACE, fill
 
 _REPEATS: Final = 5
@@ -30,24 +30,26 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=100_000)
     parser.add_argument("--mutations", type=int, default=1_000_000)
     parser.add_argument("--no-browser", action="store_true", help="measure only the calls")
+    parser.add_argument("--loads", type=int, default=_REPEATS, help="times to open each page in each way")
     options = parser.parse_args()
     logging.getLogger("tallystick").setLevel(logging.ERROR)  # each question is a warning
     with tempfile.TemporaryDirectory() as temporary:
         folder = (options.folder or Path(temporary, "store")).absolute()
         for name, value in machine.describe(folder).items():
             print(f"{name}: {value}")
-        asyncio.run(_measure(folder, options.agents, options.mutations, has_browser=not options.no_browser))
+        asyncio.run(_measure(folder, options.agents, options.mutations))
+        if not options.no_browser:  # the node has ended with its last client
+            for case, times_ms in page_times_ms(folder, options.loads).items():
+                _report(case, times_ms)
 
 
-async def _measure(folder: Path, agents: int, mutations: int, *, has_browser: bool) -> None:
+async def _measure(folder: Path, agents: int, mutations: int) -> None:
     async with tallystick.connect(folder, namespace=NAMESPACE, actor="bench", timeout_s=_TIMEOUT_S) as client:
         await fill(client, agents, mutations)
         print(f"\n{agents:,} agents, a log of {mutations:,} mutations; milliseconds")
         print(f"{'':52}{'first':>8}{'median':>8}{'max':>8}")
         await _overviews(client)
         await _timelines(client)
-        if has_browser:
-            await asyncio.to_thread(_pages, folder)
 
 
 async def _overviews(client: Client) -> None:
@@ -81,37 +83,6 @@ async def _timelines(client: Client) -> None:
     middle = (await agent.read(paths=[])).seq // 2
     part = partial(agent.timeline, first_seq=middle, last_seq=middle + 999)
     _report("timeline, 1,000 mutations in the middle", await _times_ms(part))
-
-
-def _pages(folder: Path) -> None:
-    """The first load has an empty browser cache and a new console; the others are reloads."""
-    harness: Any = importlib.import_module("tests.console.harness")  # needs the extra `console` and Playwright
-    paths: Any = importlib.import_module("tallystick_node.console.paths")
-    contents = {
-        "overview page": (paths.overview_path(NAMESPACE), ["[aria-label='Agents'] a"]),
-        "agent page": (
-            paths.agent_path(NAMESPACE, LONG),
-            [".ts-timeline svg path", "[aria-label='Selected point'] :text('row-0')"],
-        ),
-    }
-    with harness.chromium() as browser:
-        for name, (path, selectors) in contents.items():
-            with harness.Console(folder, "-n", NAMESPACE) as console, harness.Tab(browser, console) as tab:
-                times_ms = [_load_ms(tab.page, tab.base + path, selectors) for _ in range(_REPEATS)]
-            _report(f"{name}, until its content is shown", times_ms)
-
-
-def _load_ms(page: Any, url: str, selectors: list[str]) -> float:
-    page.goto("about:blank")
-    began_s = time.perf_counter()
-    page.goto(url, wait_until="commit")
-    for selector in selectors:
-        found = page.locator(selector)
-        while not found.count():  # Playwright's own waiting pauses for up to 500 ms
-            if time.perf_counter() - began_s > _TIMEOUT_S:
-                raise TimeoutError(f"the page does not show {selector}")
-            time.sleep(0.02)
-    return (time.perf_counter() - began_s) * 1000
 
 
 async def _times_ms(call: Callable[[], Awaitable[object]], repeats: int = _REPEATS) -> list[float]:
