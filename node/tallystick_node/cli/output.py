@@ -18,10 +18,10 @@ from rich.text import Text
 
 from tallystick._model.json import dumps
 from tallystick._printable import one_line
+from tallystick._printable import size as size  # noqa: PLC0414
 from tallystick_node.cli.units import UNIT_SECONDS
 
 _PIPE_WIDTH = 200
-_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 def console() -> Console:
@@ -78,16 +78,6 @@ def compact_json(value: object, limit: int | None = None) -> str:
     """Return JSON on one line, cut after `limit` characters."""
     text = dumps(value).decode()
     return text if limit is None or len(text) <= limit else text[: limit - 1] + "…"
-
-
-def size(size_bytes: int) -> str:
-    """Return a size with its unit, such as "1.5 KiB" for 1536."""
-    number = float(size_bytes)
-    for unit in _UNITS[:-1]:
-        if number < 1024:
-            return f"{number:.0f} {unit}" if unit == "B" else f"{number:.1f} {unit}"
-        number /= 1024
-    return f"{number:.1f} {_UNITS[-1]}"
 
 
 def pluralize(number: int, thing: str) -> str:

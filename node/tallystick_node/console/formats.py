@@ -10,10 +10,10 @@ from typing import Final
 
 from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
 from tallystick._printable import printable
+from tallystick._printable import size as size  # noqa: PLC0414
 from tallystick_node.console import limits
 
 _RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")
-_SIZE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 _AGE_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 
 
@@ -82,12 +82,6 @@ def holder(name: str, max_chars: int = limits.LINE_CHARS) -> str:
 def count(number: int, noun: str) -> str:
     """Return for example "1 agent" or "1,200 agents"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
-def size(size_bytes: int) -> str:
-    """Return for example "12 B" or "1.5 MiB"."""
-    power = min(max(size_bytes.bit_length() - 1, 0) // 10, len(_SIZE_UNITS) - 1)
-    return f"{size_bytes / 1024**power:.{1 if power else 0}f} {_SIZE_UNITS[power]}"
 
 
 def ago(time: datetime, now: datetime | None = None) -> str:
