@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import json
 import time
-from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -50,36 +50,53 @@ _REPORT_WHEN_SHOWN: Final = """pages => Object.entries(pages).forEach(([name, co
 
 
 def page_times_ms(folder: Path, repeats: int) -> dict[str, list[float]]:
-    """Return the times of each case. Each first load has a new node, a new console and an empty browser cache."""
+    """Return the times of each case. Each first load has a new console and an empty browser cache.
+
+    The first console of a folder starts a node, which ends with the last one.
+    """
     harness: Any = importlib.import_module("tests.console.harness")
-    times_ms = defaultdict(list)
+
+    @contextlib.contextmanager
+    def new_tab() -> Iterator[Any]:
+        with harness.Console(folder, "-n", NAMESPACE) as console, harness.Tab(browser, console) as tab:
+            tab.page.add_init_script(f"({_REPORT_WHEN_SHOWN})({json.dumps(_CONTENT)})")
+            yield tab
+
+    rounds = []
     with harness.chromium() as browser:
-        for visit in (_overview, _agent) * repeats:
-            with harness.Console(folder, "-n", NAMESPACE) as console, harness.Tab(browser, console) as tab:
-                tab.page.add_init_script(f"({_REPORT_WHEN_SHOWN})({json.dumps(_CONTENT)})")
-                for case, time_ms in visit(tab).items():
-                    times_ms[case].append(time_ms)
-    return dict(sorted(times_ms.items()))
+        for _ in range(repeats):
+            with new_tab() as tab:
+                times_ms = _overview(tab)
+            with new_tab() as tab:
+                times_ms["agent page, first load, new node"] = _first_agent_ms(tab)
+                tab.page.goto("about:blank")
+                with new_tab() as second:
+                    rounds.append(times_ms | _agent(second))
+    return {case: [each[case] for each in rounds] for case in sorted(rounds[0])}
 
 
 def _overview(tab: Any) -> dict[str, float]:
     """Open the printed link, reload, and go to the agent's page, whose chart the browser has not loaded yet."""
     page = tab.page
     times_ms = {
-        "overview page, first load": _shown_ms(page, "overview", partial(_go, page, tab.console.link)),
+        "overview page, first load, new node": _shown_ms(page, "overview", partial(_go, page, tab.console.link)),
         "overview page, reload": _reload_ms(page, "overview"),
     }
     page.get_by_label("Agent name begins with").fill(LONG)
-    return times_ms | {"agent page, click": _click_ms(page, "agent", LONG)}
+    return times_ms | {"agent page, click, new node": _click_ms(page, "agent", LONG)}
 
 
 def _agent(tab: Any) -> dict[str, float]:
-    page, address = tab.page, f"{tab.base}/agent?name={LONG}"
+    page = tab.page
     return {
-        "agent page, first load": _shown_ms(page, "agent", partial(_go, page, address)),
+        "agent page, first load": _first_agent_ms(tab),
         "agent page, reload": _reload_ms(page, "agent"),
         "overview page, click": _click_ms(page, "overview", "Tallystick"),
     }
+
+
+def _first_agent_ms(tab: Any) -> float:
+    return _shown_ms(tab.page, "agent", partial(_go, tab.page, f"{tab.base}/agent?name={LONG}"))
 
 
 def _go(page: Any, address: str) -> None:
