@@ -93,6 +93,20 @@ def test_responses_forbid_frames_referrers_and_other_origins(console, signed_in)
     assert console.token not in console.errors() and prefix not in console.errors()
 
 
+def test_only_files_of_libraries_may_be_cached(console, signed_in):
+    prefix, own = signed_in
+    html = ask(console, f"{prefix}/agent?name=planner", own).text
+    files = re.findall(r'rel="modulepreload" href="([^"]+)"', html)
+    assert any("/esm/" in file for file in files)
+    for file in files:
+        response = ask(console, file, own)
+        assert response.status == 200 and "javascript" in response.getheader("Content-Type"), file
+        assert "max-age" in response.getheader("Cache-Control"), file
+        assert ask(console, file).getheader("Cache-Control") == "no-store"  # a refusal
+    for place in ("/agent?name=planner", POLLING, f"/_nicegui/{nicegui_version}/none", "/_nicegui/../agent"):
+        assert ask(console, prefix + place, own).getheader("Cache-Control") == "no-store", place
+
+
 @pytest.fixture
 def neighbour():
     """Another server on 127.0.0.1. `requests` has the path and the headers of each request to it."""

@@ -44,3 +44,33 @@ def test_a_read_shows_its_error_recovers_and_ends_with_the_page(ending):
                 tab.delete()
 
     simulate(scenario)
+
+
+def test_waiting_for_reads_includes_those_that_they_start_and_has_a_limit():
+    async def scenario(cluster):
+        async with Clients(cluster.connect, "demo") as clients:
+            tab, done, now_s = Client(ui.page("")), [], asyncio.get_running_loop().time
+
+            async def first():
+                await asyncio.sleep(1)
+                following.again()
+
+            async def second():
+                await asyncio.sleep(0.5)
+                done.append(1)
+
+            with tab:
+                view = View(clients, Settings("", "demo", "", read_only=False), PageArguments(**NO_ARGUMENTS))
+                view.keep(first, every_s=60)
+                following = view.keep(second)
+                view.keep(asyncio.Event().wait).cancel()
+                began_s = now_s()
+                await view.wait_for_reads(10)
+                assert (len(done), now_s() - began_s) == (2, pytest.approx(1.5, abs=0.1))
+
+                view.keep(asyncio.Event().wait)
+                await view.wait_for_reads(10)
+                assert now_s() - began_s == pytest.approx(11.5, abs=0.1)
+            tab.delete()
+
+    simulate(scenario)

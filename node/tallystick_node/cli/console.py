@@ -6,7 +6,7 @@ import asyncio
 import errno
 import importlib.util
 import socket
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -74,17 +74,20 @@ async def _serve(
         from tallystick_node.console.view import Settings
 
         settings = Settings(connection.endpoints, connection.namespace, actor, read_only)
-        check = asyncio.create_task(_report_if_unreachable(clients.acquire(connection.namespace)))
+        check = asyncio.create_task(_prepare(clients.acquire(connection.namespace)))
         try:
             await serve(listener, clients, settings, announce, open_browser=open_browser)
         finally:
             await cancel_and_wait(check)
 
 
-async def _report_if_unreachable(client: tallystick.Client) -> None:
+async def _prepare(client: tallystick.Client) -> None:
     """Connect before the first page, and print a failure. The console continues, since the nodes may start later."""
     try:
         async with aclosing(client.namespaces()) as names:  # needs no right
             await anext(names, None)
     except tallystick.TallystickError as error:
         failure_for(error).show()
+        return
+    with suppress(tallystick.TallystickError):  # the page explains it
+        await client.overview(limit=1)  # a node's first overview looks at all agents

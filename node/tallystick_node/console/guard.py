@@ -16,6 +16,8 @@ from starlette.requests import HTTPConnection
 from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from tallystick_node.console import libraries
+
 _COOKIE: Final = "tallystick_console"
 _USE_LINK: Final = "Open the link that `tallystick console` printed. Each start prints a new one."
 
@@ -49,7 +51,9 @@ class Guard:
                 message.setdefault("headers", [])
                 headers = MutableHeaders(scope=message)
                 headers.update(self._headers)
-                headers.setdefault("Cache-Control", "no-store")
+                # NiceGUI itself marks only some of its files as cacheable if it is mounted below a path.
+                is_library = message["status"] == 200 and scope["path"].startswith(f"{self.prefix}{libraries.PATH}/")
+                headers.setdefault("Cache-Control", "private, max-age=3600" if is_library else "no-store")
             await send(message)
 
         answer = self._own_answer(HTTPConnection(scope))

@@ -17,7 +17,7 @@ from tallystick_node.console.widgets.notice import Notice
 _FOCUS_PAGE: Final = "Vue.nextTick(() => document.querySelector('.ts-page')?.focus({preventScroll: true}))"
 
 
-def draw_layout(clients: Clients, settings: Settings) -> None:
+async def draw_layout(clients: Clients, settings: Settings) -> None:
     """Draw the content of a new tab."""
     theme.apply()
     connected = sum(tab.has_socket_connection for tab in Client.instances.values())
@@ -29,6 +29,7 @@ def draw_layout(clients: Clients, settings: Settings) -> None:
         if settings.read_only:
             ui.label("Read-only").classes("ts-tag")
         theme.switch_button()
+    first: list[View] = []
 
     def route(page: Callable[[View], None]) -> Callable[[PageArguments], None]:
         def draw(arguments: PageArguments) -> None:
@@ -37,12 +38,16 @@ def draw_layout(clients: Clients, settings: Settings) -> None:
             with view.root:
                 page(view)
             view.root.props("tabindex=-1")
-            if not view.root.client.sub_pages_router.is_initial_request:  # the link that had the focus is gone
+            if view.root.client.sub_pages_router.is_initial_request:
+                first.append(view)
+            else:  # the link that had the focus is gone
                 ui.run_javascript(_FOCUS_PAGE)
 
         return draw
 
     ui.sub_pages({path: route(page) for path, page in PAGES.items()}).classes("ts-main")
+    if first and first[0].is_sent_with_content:
+        await first[0].wait_for_reads(limits.FIRST_READS_S)
 
 
 def _draw_trail(trail: ui.element, view: View) -> None:

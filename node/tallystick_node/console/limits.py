@@ -13,6 +13,9 @@ PAGE_LOADS: Final = 128
 IDLE_CLIENTS: Final = 4
 """Namespaces whose connections stay open while no tab shows them."""
 
+FIRST_READS_S: Final = 0.4
+"""Time for which the loading of an agent's page waits for its content. Slower parts appear later."""
+
 REFRESH_S: Final = 1.0
 """Shortest pause between two reads of a live part of a page."""
 

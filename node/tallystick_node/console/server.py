@@ -12,7 +12,7 @@ import uvicorn
 from fastapi import FastAPI
 from nicegui import ui
 
-from tallystick_node.console import theme
+from tallystick_node.console import libraries, theme
 from tallystick_node.console.actions import downloads
 from tallystick_node.console.browser import opened_in_browser
 from tallystick_node.console.clients import Clients
@@ -68,6 +68,7 @@ async def serve(
     server = uvicorn.Server(config)
     with _stopped_by_signals(server), opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
         announce(guard.link)  # connections wait in the socket's queue until the server has started
+        libraries.prepare_server()  # while the browser starts
         await server.serve([listener])
 
 

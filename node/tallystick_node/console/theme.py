@@ -14,14 +14,18 @@ ICON: Final = (
 
 _STYLESHEET: Final = resources.files(__package__).joinpath("console.css").read_text(encoding="utf-8")
 _SWITCH: Final = "() => { Quasar.Dark.toggle(); localStorage.setItem('tallystick-dark', Quasar.Dark.isActive) }"
-_RESTORE: Final = "{ const dark = localStorage.getItem('tallystick-dark'); if (dark) Quasar.Dark.set(dark == 'true') }"
+_RESTORE: Final = """<script>addEventListener('DOMContentLoaded', () => {
+  const dark = localStorage.getItem('tallystick-dark');
+  if (dark) Quasar.Dark.set(dark == 'true');
+})</script>"""
+"""Runs before the content is painted, which may be long before the tab is connected."""
 
 
 def apply() -> None:
     """Give the current tab the console's look. It is light or dark as the system is, or as was last chosen."""
     ui.add_css(_STYLESHEET)
     ui.colors(primary="#2b5fc7", negative="#b3261e", positive="#1a7340", warning="#8a5a00", dark="#1b1f26")
-    ui.run_javascript(_RESTORE)
+    ui.add_head_html(_RESTORE)
 
 
 def switch_button() -> None:

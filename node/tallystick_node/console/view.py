@@ -18,7 +18,8 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
+from weakref import WeakSet
 
 from nicegui import PageArguments, background_tasks, ui
 from starlette.datastructures import QueryParams
@@ -27,6 +28,8 @@ from tallystick import Denied, TallystickError
 from tallystick_node.console import limits, paths
 from tallystick_node.console.clients import Clients
 from tallystick_node.console.widgets.notice import Notice
+
+_LOOK_EVERY_S: Final = 0.005
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,7 @@ class View:
         read_only: whether the page must offer no write.
         actor: the author of writes.
         root: the element that holds the page.
+        is_sent_with_content: a page sets it so that its HTML waits briefly for its reads. The browser then draws once.
     """
 
     def __init__(self, clients: Clients, settings: Settings, arguments: PageArguments) -> None:
@@ -58,7 +62,9 @@ class View:
         self.namespace = self.query.get("namespace") or settings.namespace
         self.clients = clients
         self.client = clients.acquire(self.namespace)
+        self.is_sent_with_content = False
         self._arguments = arguments
+        self._jobs: WeakSet[Job] = WeakSet()
         self._is_closed = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._on_close: list[Callable[[], object]] = [lambda: clients.release(self.namespace)]
@@ -88,7 +94,16 @@ class View:
             every_s: also call it this long after each return; longer if it is slow. None: only on `Job.again`.
             notice: the place for errors; None: a new one in the current container.
         """
-        return Job(self, read, every_s, notice or Notice())
+        job = Job(self, read, every_s, notice or Notice())
+        self._jobs.add(job)
+        return job
+
+    async def wait_for_reads(self, timeout_s: float) -> None:
+        """Return once no read of `keep` is due or in progress, at the latest after `timeout_s`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while any(job.is_busy for job in self._jobs):  # noqa: ASYNC110 - reads start other reads
+                    await asyncio.sleep(_LOOK_EVERY_S)
 
     def href(self, path: str) -> str:
         """Return an address of `paths.py` for the `href` of a template. `ui.link` needs no such step."""
@@ -125,7 +140,13 @@ class Job:
         self.notice = notice
         self._read, self._every_s = read, every_s
         self._wanted = asyncio.Event()
+        self._is_reading = True
         self._task = view.spawn(self._repeat())
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a read is due or in progress."""
+        return (self._is_reading or self._wanted.is_set()) and not self._task.done()
 
     def again(self) -> None:
         """Read again now, or after the read that is in progress. Several calls meanwhile count as one."""
@@ -138,7 +159,9 @@ class Job:
     async def _repeat(self) -> None:
         while not self.notice.is_deleted:
             self._wanted.clear()
+            self._is_reading = True
             pause_s = await self._read_once()
+            self._is_reading = False
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._wanted.wait()

@@ -29,14 +29,16 @@ _DRAW_MARK: Final = """(params, api) => {
     : {type: 'rect', shape: {x: left + gap, y: y - 9, width: Math.max(width - 2 * gap, 1), height: 18, r: 3 * gap}};
   const isPale = !isPin && lane > 0 && width > 12;
   const style = {fill: colour, fillOpacity: isPale ? 0.2 : isPin || !gap ? 1 : 0.7, stroke: isPale ? colour : 'none'};
-  const label = {x: left + inset, y, text: space > 28 ? api.value(5) : '', fill: 'var(--ts-text)', fontSize: 11};
+  if (space <= 28 || !api.value(5)) return {...shape, style, emphasisDisabled: true};
+  const label = {x: left + inset, y, text: api.value(5), fill: 'var(--ts-text)', fontSize: 11};
   return {type: 'group', emphasisDisabled: true, children: [
     {...shape, style},
-    {type: 'text', style: {...label, verticalAlign: 'middle', width: Math.max(space, 1), overflow: 'truncate'}},
+    {type: 'text', style: {...label, verticalAlign: 'middle', width: space, overflow: 'truncate'}},
   ]};
 }"""
 _HINT: Final = "mark => Object.assign(document.createElement('div'), {textContent: mark.value[6]})"
-_SEQ_LABEL: Final = "seq => Number.isInteger(seq) ? seq.toLocaleString('en') : ''"
+# The first call of `toLocaleString` would be slow.
+_SEQ_LABEL: Final = r"seq => Number.isInteger(seq) ? String(seq).replace(/\B(?=(\d{3})+$)/g, ',') : ''"
 _SEND_ZOOM: Final = "event => { const zoom = event.batch?.[0] ?? event; emit(zoom.start, zoom.end) }"
 _SEND_CLICK: Final = "mark => emit(mark.value?.[3])"
 _GREY: Final = "rgba(128, 138, 153, 0.25)"

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from nicegui import ui
 
 from tallystick import Denied, LeaseChange, NotFound, Question
-from tallystick_node.console import formats, limits, paths
+from tallystick_node.console import formats, libraries, limits, paths
 from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.agent import lists, point_parts
 from tallystick_node.console.agent.chart import Chart
@@ -41,6 +41,8 @@ _DETAILS: Mapping[str, Part] = {
 
 def agent_page(view: View) -> None:
     """Draw the agent of the address that `paths.agent_path` makes, with `seq`, `base` and `base_branch`."""
+    view.is_sent_with_content = True
+    libraries.preload_charts()
     visit = Visit(view)
     with ui.element().classes("ts-row"):
         title(visit.agent.name)

@@ -113,20 +113,26 @@ class Visit:
         """Call `draw` whenever `key` returns another value, except None. Its errors appear in the current container.
 
         Args:
-            every_s: also call it at this interval.
+            every_s: also call it after this time without a call, at the latest after twice the time.
         """
         drawn: object = None
+        drawn_s = rested_s = 0.0
         container = ui.context.slot.parent
 
+        def is_due() -> bool:
+            is_old = every_s is not None and time.monotonic() - drawn_s >= every_s
+            return self.head is not None and (wanted := key()) is not None and (wanted != drawn or is_old)
+
         async def read() -> None:
-            nonlocal drawn
-            if self.head is not None and (wanted := key()) is not None and (wanted != drawn or every_s):
-                drawn, started = None, time.monotonic()
+            nonlocal drawn, drawn_s, rested_s
+            if self.selection.seq is None and is_due():  # a growing log must not keep a slow part busy all the time
+                await asyncio.sleep(rested_s - time.monotonic())
+            if self.head is not None and is_due():
+                drawn, wanted, started_s = None, key(), time.monotonic()
                 container.props["aria-busy"] = "true"  # the stylesheet dims it, since it may show another point
                 await draw(self.head)
                 container.props["aria-busy"] = "false"
-                drawn = wanted
-                if self.selection.seq is None:  # a growing log must not keep a slow part busy all the time
-                    await asyncio.sleep(min(time.monotonic() - started, limits.REFRESH_S))
+                drawn, drawn_s = wanted, time.monotonic()
+                rested_s = drawn_s + min(drawn_s - started_s, limits.REFRESH_S)
 
         self._jobs.append(self.view.keep(read, every_s=every_s))
