@@ -18,7 +18,7 @@ from rich.text import Text
 
 from tallystick._model.json import dumps
 from tallystick._printable import one_line
-from tallystick._printable import size as size  # noqa: PLC0414
+from tallystick._printable import size as size
 from tallystick_node.cli.units import UNIT_SECONDS
 
 _PIPE_WIDTH = 200
