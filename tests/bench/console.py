@@ -30,7 +30,7 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=100_000)
     parser.add_argument("--mutations", type=int, default=1_000_000)
     parser.add_argument("--no-browser", action="store_true", help="measure only the calls")
-    parser.add_argument("--loads", type=int, default=_REPEATS, help="times to open each page in each way")
+    parser.add_argument("--loads", type=int, default=3, help="times to open each page in each way")
     options = parser.parse_args()
     logging.getLogger("tallystick").setLevel(logging.ERROR)  # each question is a warning
     with tempfile.TemporaryDirectory() as temporary:
