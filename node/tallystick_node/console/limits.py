@@ -46,6 +46,9 @@ SEARCHED_MUTATIONS: Final = 2000
 SEARCHED_BYTES: Final = 16 * 1024 * 1024
 """Bytes of mutations that one such search reads."""
 
+SEARCHED_UPDATES: Final = 1000
+"""Newest updates of a context that are searched for the last one that an agent had read on another node."""
+
 LINE_CHARS: Final = 200
 """Characters shown of a text or value in a row."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from tallystick import Agent, ChangeKind, Client, Denied, Observed, ObservedContext, ObservedLog
+from tallystick import Agent, ChangeKind, Client, Denied, Invalid, Observed, ObservedContext, ObservedLog
 from tallystick_node.console import limits
 from tallystick_node.console.agent.log_reads import read_backward
 
@@ -52,11 +52,20 @@ class Knowledge:
 
 @dataclass(frozen=True, slots=True)
 class Since:
-    """The change of a source since it was read: None if there is none. A log ends at `seq` now."""
+    """The change of a source since it was read: None if there is none. A log ends at `seq` now.
+
+    Attributes:
+        refusal: the reason why the nodes don't tell, or "".
+    """
 
     kind: ChangeKind | None = None
     seq: int = 0
-    is_denied: bool = False
+    refusal: str = ""
+
+    @property
+    def is_there(self) -> bool:
+        """Whether the source still exists, and may be read."""
+        return not self.refusal and self.kind in (None, ChangeKind.MORE)
 
 
 def key_of(source: Source) -> Key:
@@ -89,9 +98,10 @@ async def read_changes(client: Client, sources: list[Source]) -> dict[Key, Since
     contexts = tuple(each for each in sources if isinstance(each, ObservedContext))
     try:
         changes = await client.changed(Observed(logs, contexts))
-    except Denied:
+    except (Denied, Invalid) as error:  # writers may record anything as read
         if len(sources) == 1:
-            return {key_of(sources[0]): Since(is_denied=True)}
+            refusal = "no right to read" if isinstance(error, Denied) else "invalid record"
+            return {key_of(sources[0]): Since(refusal=refusal)}
         return {key: since for each in sources for key, since in (await read_changes(client, [each])).items()}
     found = {key_of(each): Since() for each in sources}
     found |= {(each.agent, each.branch): Since(each.kind, each.seq) for each in changes.logs}

@@ -6,32 +6,25 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 from nicegui import ui
 
-from tallystick import ChangeKind, DecidedMutation, ObservedLog
+from tallystick import DecidedMutation
 from tallystick.history import diff
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.agent import summaries
-from tallystick_node.console.agent.knowledge import Knowledge, Read, Since, key_of, read_changes, read_knowledge
+from tallystick_node.console.agent.knowledge_part import KnowledgePart
 from tallystick_node.console.agent.log_reads import Head, read_head
-from tallystick_node.console.agent.points import find_point
+from tallystick_node.console.agent.points import find_point, outside
 from tallystick_node.console.agent.rows import Pages, Row, Rows
-from tallystick_node.console.agent.visit import Point, Visit
+from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.agent.writers import Writers, has_members, read_writers
 from tallystick_node.console.widgets.difference import difference
 from tallystick_node.console.widgets.notice import Notice
-from tallystick_node.console.widgets.text import Tone, heading, link, muted, text
+from tallystick_node.console.widgets.text import heading, link, muted, text
 from tallystick_node.console.widgets.value import JsonValue
 
-_DENIED_WORDS: Final[tuple[str, Tone]] = ("no right to read", "")
-_CHANGE_WORDS: Final[dict[ChangeKind | None, tuple[str, Tone]]] = {
-    None: ("unchanged", "good"),
-    ChangeKind.MORE: ("changed since", "warn"),
-    ChangeKind.GONE: ("deleted since", "bad"),
-    ChangeKind.ANOTHER: ("deleted and created again", "bad"),
-}
+__all__ = ["DifferencePart", "KnowledgePart", "WritersPart", "mutation_part", "state_part"]
 
 
 def mutation_part(visit: Visit) -> None:
@@ -52,7 +45,7 @@ def mutation_part(visit: Visit) -> None:
 
 def _draw_mutation(visit: Visit, decided: DecidedMutation) -> None:
     mutation = decided.mutation
-    kind = "change of the state" if mutation.kind == "state" else mutation.kind
+    kind = "change of the state" if mutation.kind == "state" else summaries.kind_label(mutation.kind)
     heading(f"Seq {decided.seq:,} · {kind}").classes("ts-text")
     facts = {"Time": formats.clock(decided.time), "Actor": decided.actor or "not recorded", "Cause": mutation.cause}
     facts["Trace"] = mutation.trace_id
@@ -113,7 +106,8 @@ class DifferencePart:
         if visit.point is None or visit.head is None:
             return None
         other = [each.hash for each in visit.head.branches if each.name == selection.base_branch]
-        return visit.point.key, selection.base, selection.base_branch, other
+        is_base_outside = selection.base is not None and bool(outside(visit.head, selection.base))
+        return visit.point.key, selection.base, selection.base_branch, other, is_base_outside
 
     async def _list_branches(self, head: Head) -> None:
         names = {self._branch.value, *(each.name for each in head.branches)}
@@ -128,11 +122,15 @@ class DifferencePart:
             branch = "" if other.branch == visit.agent.branch else other.branch
             visit.choose(replace(visit.selection, base=base, base_branch=branch))
 
-    async def _draw(self, _: Head) -> None:
+    async def _draw(self, head: Head) -> None:
         visit, point, selection = self._visit, self._visit.point, self._visit.selection
         if point is None:
             return
         seq = selection.base
+        if seq is not None and not selection.base_branch and (reason := outside(head, seq)):
+            with self._box.clear():
+                text(f"{reason} Compare with another point.").classes("ts-warn")
+            return
         if seq is None and not selection.base_branch:
             seq = max(point.seq - 1, point.oldest)
         try:
@@ -144,58 +142,6 @@ class DifferencePart:
             of = f" of {selection.base_branch}" if selection.base_branch else ""
             muted(f"From seq {base.seq:,}{of} to seq {point.seq:,}")
             difference(changes)
-
-
-class KnowledgePart:
-    """The logs and contexts that had been read at the selected point."""
-
-    def __init__(self, visit: Visit, is_shown: Callable[[], bool]) -> None:
-        self._visit, self._pages = visit, Pages()
-        self._known: tuple[object, Knowledge] | None = None
-        muted("Other logs and contexts that the writers of this log had read by then.")
-        visit.follow(lambda: visit.point if is_shown() else None, self._draw, every_s=limits.RECHECK_S)
-        self._rows = Rows(visit.select, self._turn)
-
-    def _turn(self, direction: int) -> None:
-        self._pages.turn(direction)
-        self._visit.changed()
-
-    async def _draw(self, _: Head) -> None:
-        visit, point = self._visit, self._visit.point
-        if point is None:
-            return
-        if self._known is None or self._known[0] != point.key:
-            self._known = point.key, await read_knowledge(visit.agent, point.seq, point.oldest)
-        known = self._known[1]
-        reads = list(known.reads.values())
-        page = reads[self._pages.window(len(reads))]
-        changes = await read_changes(visit.view.client, [read.source for read in page])
-        rows = [self._row(read, changes[key_of(read.source)]) for read in page]
-        self._pages.show(self._rows, rows, len(reads), empty="No reads are recorded.", remark=_bound(known, point))
-
-    def _row(self, read: Read, since: Since) -> Row:
-        source, namespace = read.source, self._visit.view.namespace
-        words, tone = _DENIED_WORDS if since.is_denied else _CHANGE_WORDS[since.kind]
-        note = f"Recorded at seq {read.seq:,}" + (f" by {formats.line(read.actor)}" if read.actor else "")
-        if isinstance(source, ObservedLog):
-            branch = "" if source.branch == "main" else f" (branch {source.branch})"
-            title = f"{source.agent}{branch} up to seq {source.seq:,}"
-            path = paths.agent_path(namespace, source.agent, source.branch, seq=source.seq)
-            words += f", now at {since.seq:,}" if since.kind is ChangeKind.MORE else ""
-        else:
-            title, path = f"Context {source.name}", paths.context_path(namespace, source.name)
-        is_there = since.kind in (None, ChangeKind.MORE)
-        return Row(title, note, tag=words, tone=tone, path=path if is_there else "")
-
-
-def _bound(known: Knowledge, point: Point) -> str:
-    if known.searched_from <= 1:
-        return ""
-    searched = (
-        f"Searched back to seq {known.searched_from:,}" if known.searched_from <= point.seq else "No mutation kept"
-    )
-    checkpoint = f", and checkpoint {known.checkpoint}" if known.checkpoint else ""
-    return f"{searched}{checkpoint}: older reads may be missing."
 
 
 class WritersPart:

@@ -22,6 +22,11 @@ def step_label(name: str) -> str:
     return "end of the run" if _RUN_END.fullmatch(name) else name.removeprefix("once::")
 
 
+def kind_label(kind: str) -> str:
+    """Return the kind of a mutation, those of steps and turns as words."""
+    return kind.replace(".", " ", 1) if kind.startswith(("step.", "turn.")) else kind
+
+
 def member(mutation: DecidedMutation, key: str) -> JSON:
     """Return a member of a mutation's payload, or None."""
     payload = mutation.payload
