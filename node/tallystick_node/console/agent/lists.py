@@ -177,7 +177,7 @@ async def lease_rows(visit: Visit, _: Head) -> Listing:
     timeline = await visit.agent.timeline(samples=1, limit=limits.TIMELINE_MARKS)
     rows = [
         Row(
-            formats.line(each.holder) or "no holder",
+            formats.holder(each.holder) or "no holder",
             f"Epoch {each.epoch} · {formats.clock(each.time)}",
             each.seq,
             tag=str(each.change),
@@ -185,7 +185,7 @@ async def lease_rows(visit: Visit, _: Head) -> Listing:
         )
         for each in reversed(timeline.leases)
     ]
-    return rows, "Older changes may be missing: zoom in on their time." if "leases" in timeline.partial else ""
+    return rows, "Older changes may be missing: zoom in on the timeline." if "leases" in timeline.partial else ""
 
 
 async def branch_rows(visit: Visit, head: Head) -> Listing:

@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple
 from tallystick import LeaseChange, StepStatus, Timeline, TimelineLease
 from tallystick_node.console.agent.log_reads import Head
 from tallystick_node.console.agent.summaries import step_label
-from tallystick_node.console.formats import clock, line
+from tallystick_node.console.formats import clock, holder, line
 
 LANES: Final = ("Mutations", "Checkpoints", "Turns", "Steps", "Leases", "Branches")
 Colour = Literal["link", "good", "warn", "bad", "muted"]
@@ -48,6 +48,7 @@ def marks_of(timeline: Timeline, head: Head) -> list[Mark]:
         *_steps(timeline),
         *_leases(timeline),
         *_pins("Branches", sorted(forks), timeline),
+        *_left_out(timeline),
     ]
 
 
@@ -98,8 +99,8 @@ def _leases(timeline: Timeline) -> Iterator[Mark]:
 
 
 def _lease(acquired: TimelineLease, following: TimelineLease | None, timeline: Timeline) -> Mark:
-    holder = line(acquired.holder, _LABEL_CHARS)
-    hint = f"Lease {acquired.epoch} of {holder}, acquired {clock(acquired.time)}"
+    label = holder(acquired.holder, _LABEL_CHARS)
+    hint = f"Lease {acquired.epoch} of {label}, acquired {clock(acquired.time)}"
     colour: Colour = "good"
     if following is not None and following.change is not LeaseChange.ACQUIRED:
         hint += f", {following.change} {clock(following.time)}"
@@ -107,4 +108,18 @@ def _lease(acquired: TimelineLease, following: TimelineLease | None, timeline: T
     last = timeline.last_seq if following is None else following.seq
     seq = min(acquired.seq + 1, last)
     # A lease without a mutation is a thin bar before the gap, which is in the picture also at the end of the log.
-    return Mark("Leases", min(acquired.seq + 0.5, last + 0.3), last + 0.5, seq, colour, holder, hint)
+    return Mark("Leases", min(acquired.seq + 0.5, last + 0.3), last + 0.5, seq, colour, label, hint)
+
+
+def _left_out(timeline: Timeline) -> Iterator[Mark]:
+    """Nodes give the newest changes of the lease and the first forks. The rest of these lanes must not look empty."""
+    first, last = timeline.first_seq, timeline.last_seq
+    if "leases" in timeline.partial and (end := timeline.leases[0].seq if timeline.leases else last) >= first:
+        hint = f"Leases up to seq {end:,} are not shown. Zoom in on a part to see them."
+        label = "not shown: zoom in"
+        if not timeline.leases:
+            label, hint = "not known", "The lease did not change here recently. Older changes were not searched."
+        yield Mark("Leases", first - 0.5, end + 0.5, end, "warn", label, hint)
+    if "forks" in timeline.partial and (start := timeline.forks[-1].seq) < last:
+        hint = f"Branches after seq {start:,} are not shown. Zoom in on a part to see them."
+        yield Mark("Branches", start + 0.5, last + 0.5, start + 1, "warn", "not shown: zoom in", hint)
