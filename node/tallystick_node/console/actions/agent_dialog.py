@@ -64,7 +64,8 @@ async def export(agent: Agent, dialog: ActionDialog) -> str:
     await agent.state_digest()  # an error shows here, and not as a failed download
     name = downloads.file_name(agent)
     text(f"Downloads the retained log with its checkpoints as {name}, unsigned and without payloads.")
-    muted(f"`tallystick verify export {name}` checks it without a cluster.")
+    muted("This command checks it without a cluster:")
+    text(f"tallystick verify export {name}", mono=True).classes("ts-quote")
     if await is_cluster_encrypted(dialog.view.client):
         text(
             f"The cluster is encrypted, but {name} is not: `tallystick agent export` with --recovery-key or "

@@ -37,7 +37,7 @@ def agent_actions(view: View, agent: Agent, point: Callable[[], int | None]) -> 
 def answer_button(view: View, question: Question) -> None:
     """Draw the button that answers a question."""
     if view.read_only:
-        muted("Read-only: answer with `tallystick answer`.")
+        muted("Read-only: answer with `tallystick answer`.").classes("ts-small ts-aside")
         return
     button = _button(view, "Answer", partial(answer_dialog.answer, question)).props(remove="outline")
     button.props["aria-label"] = f"Answer {formats.line(question.agent)}"

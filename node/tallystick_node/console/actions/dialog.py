@@ -73,7 +73,7 @@ class ActionDialog:
             with ui.element().classes("ts-row justify-end"):
                 self._cancel = ui.button("Cancel", on_click=self._dialog.close).props("flat")
                 self._buttons = ui.element().classes("ts-row")
-        self._status.visible = False
+        self.set_status("Reading…", may_close=True)  # large states take seconds
         self._dialog.on_value_change(lambda event: None if event.value else self._stop())
         self._dialog.on("hide", lambda: self._delete(holder))  # only then has the focus returned
 
@@ -84,7 +84,7 @@ class ActionDialog:
             with self.body:
                 self._dialog.open()
                 outcome = await action(self)
-            ui.notify(formats.line(outcome, limits.TEXT_CHARS), classes="ts-text")
+            ui.notify(formats.line(outcome, limits.TEXT_CHARS), classes="ts-text", group=False)
         except TallystickError as error:
             self._release()
             self._show(error)
@@ -121,6 +121,7 @@ class ActionDialog:
         After `Undecided`, only the same can be sent again.
         """
         self._cancel.text = "Cancel" if choices else "Close"
+        self.set_status("", may_close=True)
         is_undecided = False
         while True:
             label = await self._click(list(choices))

@@ -48,6 +48,7 @@ class Rows:
             self._remark = muted("").classes("col")
             self._before = icon_button("chevron_left", "Previous page", lambda: on_turn(-1))
             self._after = icon_button("chevron_right", "Next page", lambda: on_turn(1))
+        self._before.visible = self._after.visible = False
 
     def show(self, rows: Sequence[Row], remark: str, *, has_before: bool = False, has_after: bool = False) -> None:
         """Show these rows in place of the present ones."""

@@ -43,7 +43,8 @@ class OverlapsCard:
             self._remark.text = "No concurrent edits of the same place were found."
 
 
-def _draw(overlap: Overlap) -> None:
+def _draw(stored: Overlap) -> None:
+    overlap = wording.plain_overlap(stored)
     with ui.element().classes("ts-tight"):
         with ui.element().classes("ts-row"):
             text(formats.line(overlap.path) or "place not recorded", mono=True)

@@ -35,9 +35,9 @@ class PointCard:
                 heading(f"Version {at}" if isinstance(at, str) else f"After update #{at:,}").classes("ts-text")
                 ui.button("Back to now", on_click=close).props("flat dense no-wrap")
             self._tabs = ui.tabs(value=_CONTENT, on_change=self._open)  # type: ignore[arg-type]  # it takes names too
-            with self._tabs.props("dense align=left no-caps"):
+            with self._tabs.props("dense align=left narrow-indicator breakpoint=0").classes("ts-tabs"):
                 for name in (_CONTENT, _TO_NOW) if isinstance(at, str) else (_CONTENT, _UPDATE, _TO_NOW):
-                    ui.tab(name).classes("q-px-sm")
+                    ui.tab(name)
             self._body = ui.element().classes("ts-tight")
         self._open()
         focus(self.card)

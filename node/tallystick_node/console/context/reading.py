@@ -128,5 +128,11 @@ async def _last_overlaps(stored: StoredContext, after: int, newest: int) -> dequ
         async for overlap in overlaps:
             if overlap.number > newest:
                 break
-            last.append(overlap)
+            if not _is_same_declaration(overlap):
+                last.append(overlap)
     return last
+
+
+def _is_same_declaration(overlap: Overlap) -> bool:
+    """Two clients that use a new root at once both record its kind. That is no conflict if the kinds are equal."""
+    return overlap.path.startswith("/tallystick/roots~1") and overlap.first_value == overlap.second_value

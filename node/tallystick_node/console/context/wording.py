@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Final
@@ -15,7 +16,12 @@ from tallystick_node.console.widgets.text import Tone
 _NAME_CHARS: Final = 60
 _FIELDS: Final = 8
 _LAST_UNIX_MS: Final = 253_370_000_000_000  # the year 9998; clients may send any time
-_OVERLAPS: Final = {"key": "both set it", "insert": "both inserted here", "delete": "one deleted, one edited"}
+_OVERLAPS: Final = {
+    "key": "both set it",
+    "insert": "both inserted here",
+    "delete": "one deleted, one edited",
+    "register": "both changed it",
+}
 
 
 def actor(name: str) -> str:
@@ -71,6 +77,16 @@ def claim(info: ClaimInfo | None, now_unix_ms: int) -> tuple[str, Tone]:
     return f"claimed by {actor(info.actor)}", "warn"
 
 
+def plain_overlap(overlap: Overlap) -> Overlap:
+    """Return an overlap in a register without the writer id and the clock with which its value is stored."""
+    root, _, key = overlap.path.rpartition("/")
+    match overlap.first_value:
+        case [int(), int(), value] if overlap.kind == "delete" and key == str(overlap.first.writer):
+            return replace(overlap, path=root, kind="register", first_value=value)
+        case _:
+            return overlap
+
+
 def overlap_kind(overlap: Overlap) -> str:
     """Return what the two edits did."""
     return _OVERLAPS.get(overlap.kind, overlap.kind)
@@ -82,6 +98,8 @@ def overlap_values(overlap: Overlap) -> tuple[str, str]:
         "null, or not recorded" if value is None else formats.brief(value, 600)
         for value in (overlap.first_value, overlap.second_value)
     )
+    if overlap.kind == "register":
+        return first, "set another value, or cleared it"
     return first, "deleted" if overlap.kind == "delete" and overlap.second_value is None else second
 
 
