@@ -110,6 +110,7 @@ def test_each_kind_of_question_is_answered_in_its_form(tab, client):
 
     dialog = question("Why?")
     dialog.get_by_role("textbox").fill("42")
+    tab.screenshots("answer-text")
     finish(dialog, "Send answer")
 
     dialog = question("How should I reply?")
@@ -130,6 +131,7 @@ def test_a_pause_outlasts_its_page_and_an_edit_keeps_all_other_values(tab, clien
         page = show(tab, agent)
         button(page, "Pause").press("Enter")
         expect(page.get_by_role("dialog")).to_contain_text("Closing this tab does not end it.")
+        tab.screenshots("pause")
         page.keyboard.press("Escape")
         expect(page.get_by_role("dialog")).to_have_count(0)
         expect(button(page, "Pause")).to_be_focused()
@@ -233,6 +235,7 @@ def test_a_large_state_is_edited_in_parts_and_exported(tab, client, tmp_path):
         page = show(tab, agent)
         dialog = begin(page, "Edit state")
         dialog.get_by_role("textbox", name="Path").fill("/limit")
+        tab.screenshots("edit-part")
         button(dialog, "Edit this part").click()
         dialog.get_by_role("textbox", name="State").fill("3")
         button(dialog, "Review changes").click()
@@ -314,6 +317,8 @@ def test_a_read_only_console_offers_only_the_export_and_warns_that_it_is_plain(b
         page = show(tab, agent, list="steps")
         expect(page.get_by_role("group", name="Actions").get_by_role("button")).to_have_text(["Export"])
         expect(page.get_by_text("Read-only: answer with")).to_be_visible()
+        page.set_viewport_size({"width": 400, "height": 900})
+        assert page.get_by_text("Pay?").bounding_box()["height"] < 30  # the remark leaves it a line
         expect(page.get_by_text("pay", exact=True).first).to_be_visible()
         assert not {"Answer", "Settle", "Pause"} & set(
             page.evaluate("Object.values(mounted_app.elements).map(each => each.props?.label)")

@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 
 from tallystick import Mutation, ops
 from tallystick_node.console.paths import agent_path
-from tests.console.harness import HOSTILE, HOSTILE_SHOWN
+from tests.console.harness import HOSTILE, HOSTILE_SHOWN, until
 
 
 def point_of(page):
@@ -65,6 +65,30 @@ def test_a_point_by_click_keyboard_and_address(tab, demo):
     expect(page.get_by_role("alert").filter(has_text="nowhere")).to_contain_text("is not a seq")
 
 
+def test_the_keyboard_alone_reaches_each_control_and_shows_its_focus(tab, demo):
+    page = tab.open(agent_path(demo, "planner", seq=18))
+    expect(lists_of(page).get_by_role("listitem")).to_have_count(12)
+    expect(point_of(page).get_by_role("tabpanel")).to_contain_text("tasks: 3 items")
+    page.locator(".ts-page").focus()
+    visit = """() => {
+        const at = document.activeElement
+        at.dataset.reached = ''
+        const isShown = getComputedStyle(at).outlineStyle != 'none' || at.closest('.q-field, .q-tree, [role=tabpanel]')
+        return at.closest('.ts-page') ? isShown ? 'shown' : at.outerHTML : null
+    }"""
+    for _ in range(60):
+        page.keyboard.press("Tab")
+        if (focus := page.evaluate(visit)) is None:
+            break
+        assert focus == "shown"
+    controls = ".ts-page :is(button:enabled, a, input, [role=button], [role=tab][aria-selected=true])"
+    missed = page.locator(f"{controls}:not([data-reached]):visible")
+    assert missed.evaluate_all("all => all.map(each => each.outerHTML)") == []
+    page.get_by_role("tab", name="State").press("ArrowRight")
+    page.keyboard.press("Enter")
+    expect(point_of(page)).to_contain_text("From seq 17 to seq 18")
+
+
 def test_writers_reads_leases_and_branches(tab, demo):
     page = tab.open(agent_path(demo, "planner", show="writers", list="leases"))
     point = point_of(page)
@@ -88,6 +112,27 @@ def test_writers_reads_leases_and_branches(tab, demo):
     tab.screenshots("agent-knew")
     point.get_by_role("link", name="research/summary up to seq 1").click()
     expect(point).to_contain_text("Two of five rivals")
+
+
+def test_knew_says_how_far_a_context_was_read_and_leads_there(tab, client):
+    with client.context("plan") as plan:
+        for number in range(3):
+            with plan.transaction(cause=f"edit-{number}"):
+                plan.map("m")["n"] = number
+            plan.flush()
+            client.agent("a").append(ops.set("/n", number))
+    until(lambda: client.verify_contexts("plan").equal)
+    page = tab.open(agent_path(client.namespace, "a", seq=2, show="knew"))
+    row = point_of(page).get_by_role("listitem")
+    expect(row).to_contain_text("changed since, now at #")
+    read, now = map(int, re.findall(r"#(\d+)", row.inner_text()))
+    assert now == read + 1
+    tab.screenshots("agent-knew-context")
+    row.get_by_role("link", name=f"Context plan up to update #{read}").click()
+    expect(page.get_by_role("region", name="Earlier content")).to_contain_text("n: 1")
+    page.go_back()
+    client.stored_context("plan").compact()
+    expect(row).to_contain_text("Context plan in generation 1compacted since")
 
 
 def test_questions_and_unsettled_steps_have_their_buttons(tab, demo):

@@ -4,13 +4,15 @@ import asyncio
 import random
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 
 import tallystick
-from tallystick import ChangeKind, Mutation, TallystickError, ops
+from tallystick import ChangeKind, Mutation, ObservedContext, TallystickError, ops
 from tallystick_node.console import formats, limits
+from tallystick_node.console.agent.context_reads import read_up_to
 from tallystick_node.console.agent.knowledge import Since, read_changes, read_knowledge
 from tallystick_node.console.agent.log_reads import read_backward, read_head
 from tallystick_node.console.agent.marks import marks_of
@@ -18,6 +20,7 @@ from tallystick_node.console.agent.points import Selection, Zoom, find_point, pa
 from tallystick_node.console.agent.steps import read_attempts, read_outcome
 from tallystick_node.console.agent.summaries import step_label
 from tallystick_node.console.agent.writers import read_writers
+from tests.console.harness import on_thread
 
 
 @pytest.fixture
@@ -163,6 +166,54 @@ def test_knowledge_is_that_of_the_point(run, monkeypatch):
     run(test)
 
 
+def test_a_read_of_a_context_is_found_in_the_numbers_of_another_node(cluster, client, monkeypatch):
+    async def edit(context, cause):
+        with context.transaction(cause=cause):
+            context.map("m").pop("first") if cause == "delete" else context.map("m").update({cause: 1})
+        await context.flush()
+        return context.cursor
+
+    async def test(here, there):
+        async with there.context("plan") as plan, there.context("plan-2") as other:
+            empty = plan.cursor
+            cursors = {cause: await edit(plan, cause) for cause in ("first", "second", "delete", "third")}
+            await edit(other, "first")
+        stored = here.stored_context("plan")
+        await stored.show(after=cursors["third"])
+        numbers = {each.cause: each.number async for each in stored.history()}
+
+        async def found(cursor, known=None):
+            assert cursor.node_id == "b"
+            return await read_up_to(
+                here, ObservedContext("plan", cursor.guid, cursor.message().SerializeToString()), known
+            )
+
+        assert (await found(empty)).number == numbers["first"] - 1
+        assert {cause: (await found(cursor)).number for cause, cursor in cursors.items()} == numbers | {
+            "delete": numbers["second"]
+        }
+        known = await found(cursors["first"])
+        monkeypatch.setattr(limits, "SEARCHED_UPDATES", 2)
+        assert (await found(cursors["first"])).number is None
+        assert (await found(cursors["first"], known)).number == numbers["first"]
+        assert (await found(other.cursor)).number is None
+        garbage = [ObservedContext("plan", empty.guid, b"\xff"), ObservedContext("gone", b"", b"")]
+        assert list((await read_changes(here, garbage)).values()) == [
+            Since(refusal="invalid record"),
+            Since(ChangeKind.GONE),
+        ]
+
+    async def connected():
+        async with (
+            tallystick.connect(addresses[0], namespace=client.namespace, timeout_s=30, pinned=True) as here,
+            tallystick.connect(addresses[1], namespace=client.namespace, timeout_s=30, pinned=True) as there,
+        ):
+            await test(here, there)
+
+    addresses = list(client.endpoints)
+    on_thread(lambda: asyncio.run(connected()))
+
+
 def test_of_many_steps_the_open_ones_and_those_near_the_point_are_read(run, monkeypatch):
     async def test(ann, _):
         agent = ann.agent("a")
@@ -203,5 +254,24 @@ def test_marks_of_each_lane(run):
             ("Branches", 1, 5.5, 1, "link", "other"),
         ]
         assert marks_of(await other.timeline(), await read_head(other))[-1].label == "from main"
+
+    run(test)
+
+
+def test_lanes_say_where_they_lack_leases_and_branches(run):
+    async def left_out(agent, **span):
+        marks = marks_of(await agent.timeline(limit=4, **span), await read_head(agent))
+        return [mark[:3] for mark in marks if mark.label == "not shown: zoom in"]
+
+    async def test(ann, _):
+        agent = ann.agent("a")
+        for number in range(6):
+            async with agent.lease():
+                await count_to(agent, 10)
+            await agent.fork(f"b{number}")
+        assert await left_out(agent) == [("Leases", 0.5, 40.5), ("Branches", 40.5, 60.5)]
+        assert await left_out(agent, first_seq=2, last_seq=15) == []
+        unsearched = replace(await agent.timeline(), leases=(), partial=frozenset({"leases"}))
+        assert marks_of(unsearched, await read_head(agent))[-1][:6] == ("Leases", 0.5, 60.5, 60, "warn", "not known")
 
     run(test)
