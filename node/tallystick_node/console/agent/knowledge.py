@@ -55,7 +55,7 @@ class Since:
     """The change of a source since it was read: None if there is none. A log ends at `seq` now.
 
     Attributes:
-        refusal: the reason why the nodes don't tell, or "".
+        refusal: the reason why the nodes don't report it, or "".
     """
 
     kind: ChangeKind | None = None
