@@ -150,6 +150,13 @@ def refused_change_of(raw: bytes, record: StepRecord) -> bytes:
 
 def completed_result(raw: bytes, name: str, attempt: int) -> bytes:
     """Return the same as `result_of`, for an attempt that is known to be completed."""
+    try:  # hot path when an agent resumes: the usual case of `_split_end`, without its calls
+        payload = _parse_mutation(raw).payload
+    except DecodeError:
+        payload = b""
+    value = payload.removeprefix(f'{{"step":"{name}","attempt":{attempt},"result":'.encode())
+    if len(value) < len(payload) and value[-1:] == b"}":
+        return value[:-1]
     return _split_end(raw, name, attempt, "result")[1]
 
 
@@ -171,7 +178,6 @@ def _split_end(raw: bytes, name: str, attempt: int, field: str) -> tuple[bytes, 
         payload = _parse_mutation(raw).payload
     except DecodeError as error:
         raise Malformed(f"a mutation: {error}") from error
-    # Hot path when an agent resumes: `removeprefix` takes a quarter of the time of `startswith`.
     refused, value = b"", payload.removeprefix(_head(name, attempt, field))
     if len(value) == len(payload) and payload.startswith(head := _head(name, attempt, _REFUSED_CHANGE)):
         refused = _first_value(payload[len(head) :])
