@@ -18,7 +18,7 @@ from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.streams import Stream
 
 ACCEPTED: Final = b"accepted"
-"""Answer to the ticket. The accepting node sends nothing else."""
+"""Answer to the ticket. The accepting node sends nothing else, unless the peer asks for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +58,11 @@ class IncomingTCP:
         self._is_used = False
         self._is_grpc_used = False
         self.ticket: Final = port.server.issue(self._accept) if port is not None and port.address else b""
+
+    @property
+    def used_connection(self) -> FrameConnection | None:
+        """The connection, once the peer has sent a frame on it."""
+        return self._connection if self._is_used else None
 
     def take_grpc(self, frame: bytes) -> PeerRefusedError | None:
         """Handle a frame from the gRPC stream, or return the reason why it is refused."""

@@ -864,6 +864,9 @@ class ContextFrame(_message.Message):
     PUSHES_FIELD_NUMBER: _builtins.int
     DIFFS_FIELD_NUMBER: _builtins.int
     PRESENCES_FIELD_NUMBER: _builtins.int
+    READS_ACKS_FIELD_NUMBER: _builtins.int
+    reads_acks: _builtins.bool
+    """Over TCP only: the dialler also reads ContextReply with `acks` from that connection."""
     @_builtins.property
     def pushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContextPush]: ...
     @_builtins.property
@@ -876,10 +879,11 @@ class ContextFrame(_message.Message):
         pushes: _abc.Iterable[Global___ContextPush] | None = ...,
         diffs: _abc.Iterable[Global___ContextDiff] | None = ...,
         presences: _abc.Iterable[Global___ContextPresence] | None = ...,
+        reads_acks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["diffs", b"diffs", "presences", b"presences", "pushes", b"pushes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diffs", b"diffs", "presences", b"presences", "pushes", b"pushes", "reads_acks", b"reads_acks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1001,7 +1005,9 @@ class ContextReply(_message.Message):
     node_id: _builtins.str
     """first reply only: the link is accepted"""
     frames_address: _builtins.str
-    """First reply only; see LinkStatus. Each frame is a ContextFrame. Replies stay on the stream."""
+    """First reply only; see LinkStatus. Each frame is a ContextFrame. Replies stay on the stream, except
+    for acknowledgements after `reads_acks`.
+    """
     frames_ticket: _builtins.bytes
     @_builtins.property
     def acks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContextAck]: ...

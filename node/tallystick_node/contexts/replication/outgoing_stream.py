@@ -3,7 +3,8 @@
 - It has its own connection, so edits never delay messages of Raft.
 - It reconnects until cancelled. The Raft link logs refusals; here only the last reason is kept.
 - One task writes frames, each with edits, announcements and at most one part of a diff.
-- If the peer accepts frames over TCP, all frames are sent there. Replies always arrive on the gRPC stream.
+- If the peer accepts frames over TCP, all frames are sent there, and acknowledgements return there. Its other
+  replies, and all of an older peer, arrive on the gRPC stream.
 """
 
 from __future__ import annotations
@@ -13,15 +14,18 @@ import logging
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeAlias
 
 import grpc
+from google.protobuf.message import DecodeError
 
 from tallystick._rpc.cancellation import raise_if_cancelled
-from tallystick.peer.v1.peer_pb2 import ContextReply
+from tallystick.peer.v1.peer_pb2 import ContextFrame, ContextReply
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import DocumentsSeams, LocalPresence
 from tallystick_node.contexts.replication.diffs import Diffs
+from tallystick_node.contexts.replication.limits import CONTEXT_FRAME_BYTES
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.host import Host
 from tallystick_node.peers.grpc_setup import BACKOFF_MAX_S, CONTEXT_LINK_METHOD, PEER_SERVICE, Backoff
@@ -34,6 +38,9 @@ _log: Final = logging.getLogger(__name__)
 
 _Send: TypeAlias = Callable[[bytes], Awaitable[str]]
 """Sends a frame once there is space for it; returns an error text, or an empty string."""
+
+_READS_ACKS: Final = ContextFrame(reads_acks=True).SerializeToString()
+"""Sets that field in the serialized frame that it is appended to."""
 
 
 @dataclass(slots=True)
@@ -149,6 +156,9 @@ class ContextLink:
         diffs = Diffs(self._dependencies.documents, self._dependencies.epoch_of, self._outbox)
         self._connect()
         self.counters.tcp_connects += tcp is not None
+        if tcp is not None:
+            tcp.connection.max_frame_bytes = CONTEXT_FRAME_BYTES
+            tcp.connection.receive = partial(self._on_acks, tcp)
         send = _over_grpc(call) if tcp is None else _over_tcp(tcp)
         ends = () if tcp is None else (tcp.wait_end(),)
         tasks = [
@@ -191,6 +201,15 @@ class ContextLink:
                 self._on_ack(ContextId.of(ack.id), ack.number, ack.whole)
             self.counters.behind += len(reply.behind)
             diffs.want(reply.behind)
+
+    def _on_acks(self, tcp: OutgoingTCP, frame: bytes) -> None:
+        try:
+            reply = ContextReply.FromString(frame)
+        except DecodeError:
+            tcp.connection.abort("the peer sent an invalid message")
+            return
+        for ack in reply.acks:
+            self._on_ack(ContextId.of(ack.id), ack.number, ack.whole)
 
     def _on_ack(self, document: ContextId, number: int, whole: int) -> None:
         acknowledged = self._outbox.on_ack(document, number, whole)
@@ -236,7 +255,7 @@ def _over_grpc(call: grpc.aio.StreamStreamCall[bytes, ContextReply]) -> _Send:
 def _over_tcp(tcp: OutgoingTCP) -> _Send:
     async def send(frame: bytes) -> str:
         await tcp.connection.writable()
-        tcp.connection.send(frame, at_once=True)
+        tcp.connection.send(frame + _READS_ACKS, at_once=True)
         return ""  # `OutgoingTCP.wait_end` reports a closed connection
 
     return send

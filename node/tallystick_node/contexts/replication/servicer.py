@@ -5,7 +5,7 @@
 - Each peer has one stream; a newer one replaces it.
 - A frame that breaks the protocol ends its stream.
 - Frames may arrive over TCP instead of the gRPC stream, see `peers/incoming_tcp.py`. Either way they are handled one
-  after another, and reading pauses while one is waiting.
+  after another, and reading pauses while one is waiting. Acknowledgements return over TCP if the peer asks for that.
 - A stream uses memory for one frame, the flow control window behind it, and the tables of `MissingUpdates` and
   `Replies`.
 """
@@ -21,6 +21,7 @@ from typing import Final, TypeAlias
 import grpc
 from google.protobuf.message import DecodeError
 
+from tallystick._rpc.frames import FrameConnection
 from tallystick.errors import TallystickError
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.contexts.ids import ContextId
@@ -51,6 +52,7 @@ class _Stream(Stream):
         super().__init__(caller)
         self.replies = Replies()
         self.receiver = Receiver(taking, caller.node_id, self.replies)
+        self.acks_to: FrameConnection | None = None  # None: the gRPC stream
         self.frames: asyncio.Queue[bytes] = asyncio.Queue()  # bounded, because reading pauses while a frame is queued
 
 
@@ -156,7 +158,7 @@ class ContextServicer:
         tasks: list[asyncio.Task[PeerRefusedError | None]] = [
             asyncio.create_task(_read(stream, frames, tcp)),
             asyncio.create_task(_take(stream, tcp)),
-            asyncio.create_task(_answer(stream.replies, context)),
+            asyncio.create_task(_answer(stream, context)),
             asyncio.create_task(stream.receiver.run()),
         ]
         try:
@@ -236,7 +238,10 @@ async def _take(stream: _Stream, tcp: IncomingTCP) -> PeerRefusedError | None:
         if stream.ended.done():
             return None
         try:
-            await stream.receiver.take(peer_pb2.ContextFrame.FromString(data))
+            frame = peer_pb2.ContextFrame.FromString(data)
+            if frame.reads_acks:
+                stream.acks_to = tcp.used_connection
+            await stream.receiver.take(frame)
         except DecodeError:
             return PeerRefusedError(Refusal.BAD_FRAME, f"Node {peer_id} sent an invalid message.")
         except BadFrameError as error:
@@ -248,9 +253,15 @@ async def _take(stream: _Stream, tcp: IncomingTCP) -> PeerRefusedError | None:
             tcp.resume_reading()
 
 
-async def _answer(replies: Replies, context: _LinkContext) -> None:
+async def _answer(stream: _Stream, context: _LinkContext) -> None:
     while True:
-        reply = await replies.take()
+        reply = await stream.replies.take()
+        if reply.acks and stream.acks_to is not None:
+            await stream.acks_to.writable()
+            stream.acks_to.send(peer_pb2.ContextReply(acks=reply.acks).SerializeToString(), at_once=True)
+            del reply.acks[:]
+            if not reply.behind:
+                continue
         try:
             await context.write(reply)
         except grpc.aio.InternalError:  # the peer disconnected, and gRPC has not cancelled this call yet

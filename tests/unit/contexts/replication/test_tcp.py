@@ -19,6 +19,7 @@ from tallystick_node.contexts.replication.outgoing_stream import ContextLink
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import CONTEXT_LINK_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import to_metadata
+from tallystick_node.peers.incoming_tcp import ACCEPTED
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.refusals import refusal_of
 from tests.unit.contexts.replication.helpers import DOCUMENT, Doc, ExchangeNode, FakeDocuments, exchanging, update
@@ -60,6 +61,16 @@ async def test_edits_go_over_tcp_in_order_and_once() -> None:
         assert b.exchange.counters.pushes == 500
         counters = link_of(a, "b").counters
         assert (counters.connects, counters.tcp_connects) == (1, 1)
+        assert b.exchange._servicer._streams.of("a").acks_to is not None
+
+
+async def test_an_invalid_acknowledgement_ends_the_connection_and_the_next_one_works() -> None:
+    async with exchanging("a") as a, exchanging("b", tcp=True) as b:
+        connect(a, b)
+        await acknowledged(a, a.documents.edit(update(1, 0, "0")))
+        b.exchange._servicer._streams.of("a").acks_to.send(b"\xff\xff\xff", at_once=True)
+        await acknowledged(a, a.documents.edit(update(1, 1, "1")))
+        assert link_of(a, "b").counters.tcp_connects == 2
 
 
 @pytest.mark.parametrize("names_port", [False, True])
@@ -130,7 +141,8 @@ class Raw:
         )
         self.call = method(None, metadata=to_metadata(local("a")))
         self.ended = asyncio.Event()
-        self.connection = FrameConnection(FRAME_BYTES, lambda _frame: None, lambda _why: self.ended.set())
+        self.frames: asyncio.Queue[bytes] = asyncio.Queue()
+        self.connection = FrameConnection(FRAME_BYTES, self.frames.put_nowait, lambda _why: self.ended.set())
 
     async def open(self, port: int) -> None:
         accepted = await self.call.read()
@@ -147,9 +159,28 @@ class Raw:
         return None
 
 
-def pushed(clock: int) -> bytes:
+def pushed(clock: int, *, reads_acks: bool = False) -> bytes:
     push = peer_pb2.ContextPush(id=DOCUMENT.to_proto(), number=clock + 1, update=update(1, clock, str(clock)))
-    return peer_pb2.ContextFrame(pushes=[push]).SerializeToString()
+    return peer_pb2.ContextFrame(pushes=[push], reads_acks=reads_acks).SerializeToString()
+
+
+@pytest.mark.parametrize("reads_acks", [False, True])
+async def test_acknowledgements_return_over_tcp_only_on_request_and_other_replies_never(reads_acks: bool) -> None:
+    async with (
+        exchanging("b", tcp=True) as b,
+        grpc.aio.insecure_channel(b.endpoint) as channel,
+        asyncio.timeout(DEADLINE_S),
+    ):
+        raw = Raw(channel)
+        await raw.open(b.tcp_port)
+        assert await raw.frames.get() == ACCEPTED
+        raw.connection.send(pushed(0, reads_acks=reads_acks))
+        reply = peer_pb2.ContextReply.FromString(await raw.frames.get()) if reads_acks else await raw.call.read()
+        assert [ack.number for ack in reply.acks] == [1]
+        raw.connection.send(pushed(5, reads_acks=reads_acks))  # its predecessors are missing
+        reply = await raw.call.read()
+        assert (len(reply.acks), len(reply.behind)) == (0, 1)
+        assert raw.frames.empty()
 
 
 @pytest.mark.parametrize("wrong", ["bad frame", "both ways", "superseded", "removed"])
