@@ -153,6 +153,7 @@ class NodeParts:
             peer_versions=lambda: self.peers.versions,  # built later, since it needs the runner
             time=self.time,
             effects_id=hashlib.sha256(b"effects" + seed).digest()[:EFFECTS_ID_BYTES],
+            lease_clock=host.lease_clock if config.read_lease else None,
         )
         self._syncs = TimedSyncs(host.open_syncer, host.clock)
         open_syncer = host.open_syncer if config.http_address is None else lambda: self._syncs
@@ -365,11 +366,7 @@ class NodeParts:
             ),
             schemas=SchemaServicer(
                 SchemaService(
-                    self._log,
-                    self.database.reads.registry,
-                    validators,
-                    self.time.unix_ms,
-                    lambda: self.replica.version,
+                    self._log, self.database.reads.registry, validators, self.time.unix_ms, lambda: self.replica.version
                 ),
                 headers,
             ),

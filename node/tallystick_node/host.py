@@ -8,7 +8,7 @@ event loop and `asyncio.to_thread`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -48,6 +48,11 @@ class Host(Protocol):
 
     def uptime_s(self) -> float:
         """Return monotonic seconds that include the time asleep, where the system can count it."""
+        ...
+
+    @property
+    def lease_clock(self) -> Callable[[], float] | None:
+        """Clock of monotonic seconds that is known to count the time asleep, or None if the system has none."""
         ...
 
     def random_bytes(self, count: int) -> bytes:

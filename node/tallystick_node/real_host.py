@@ -23,7 +23,7 @@ from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import open_identity
 from tallystick_node.storage.state.database import Database
-from tallystick_node.system import uptime_s
+from tallystick_node.system import UPTIME_COUNTS_SLEEP, uptime_s
 
 if TYPE_CHECKING:
     from tallystick_node.consensus.sync_thread import SyncRunner
@@ -51,6 +51,7 @@ class RealHost:
         of_services = (name for name in os.environ if name.startswith(_SERVICE_PREFIXES))
         self._hidden_variables = _SECRET_VARIABLES.union(of_services, key_variables(*key_settings))
         self.files: FileSystem = RealFiles()
+        self.lease_clock = uptime_s if UPTIME_COUNTS_SLEEP else None
 
     def clock(self) -> float:
         return time.monotonic()

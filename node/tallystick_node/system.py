@@ -8,6 +8,7 @@ import errno
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -19,6 +20,9 @@ UNREADABLE: Final = frozenset(
     {errno.EIO, errno.EBADMSG, errno.ENODATA, errno.EILSEQ, *([errno.EUCLEAN] if IS_LINUX else [])}
 )
 """Errors of the kernel for a sector that is broken or has a wrong checksum."""
+
+UPTIME_COUNTS_SLEEP: Final = IS_LINUX or sys.platform == "darwin"
+"""Whether `uptime_s` is known to continue while the machine sleeps."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_DUMPABLE: Final = 4

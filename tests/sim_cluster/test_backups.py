@@ -12,6 +12,7 @@ from tallystick._backup import stream_backup
 from tallystick.errors import Overloaded, TallystickError, Unavailable
 from tallystick.testing import SimCluster
 from tallystick_node.backups.limits import BACKUP_STALL_S
+from tallystick_node.consensus.settings import READ_LEASE_S
 from tests.sim_cluster.test_contexts import at
 from tests.simulation.restored_backups import Saved, restore_all
 
@@ -109,6 +110,7 @@ def test_a_node_without_room_or_majority_makes_no_backup() -> None:
             await refused(cluster, Reason.DISK_FULL)
             cluster.heal_disk("a")
             cluster.partition(["a"], ["b", "c"])
+            await cluster.sleep(READ_LEASE_S)
             await refused(cluster, Reason.NO_LEADER)
             assert copies(cluster, "a") == []
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.guards import read_leases
 from tests.guards.consensus import GUARDS
 
 
@@ -18,6 +19,11 @@ def test_without_the_guard_a_seed_fails_and_with_it_not(guard) -> None:
             assert guard.run(seed) is None
             return
     raise AssertionError("no seed fails without it")
+
+
+@pytest.mark.parametrize("guard", read_leases.GUARDS, ids=lambda guard: guard.name)
+def test_a_read_is_stale_without_each_condition_of_the_lease(guard) -> None:
+    test_without_the_guard_a_seed_fails_and_with_it_not(guard)
 
 
 def test_the_faults_of_pysyncobj_have_guards() -> None:

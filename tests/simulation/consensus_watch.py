@@ -1,6 +1,7 @@
 """Watches consensus on all nodes while a simulation runs.
 
 - All nodes apply the same entries. One node at most leads in a term. Members change one at a time.
+- No node may read under a lease once another has led in a newer term.
 - A node that comes back deposes no leader that works (fault 12 of pysyncobj). A leader is *established* once it, a
   majority with it and the links between them were well for `_CALM_S`, and no node has a newer term. From then on it
   leads, as long as a majority of the same nodes stays well.
@@ -112,6 +113,8 @@ class ConsensusWatch:
         term = self._terms[name] = replica.kernel.term
         if node.is_leader and self._leaders.setdefault(term, name) != name:
             self._fail("leaders", f"{self._leaders[term]} and {name} lead in term {term}")
+        if node.is_leader and term < max(self._leaders) and self._cluster.loop.look(lambda: replica.may_read_alone):
+            self._fail("leaders", f"{name} has a lease in term {term}, and another led in term {max(self._leaders)}")
 
     def _look_at_leadership(self) -> None:
         nodes, now_s = self._cluster.nodes, self._cluster.now_s

@@ -82,6 +82,7 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
         election_timeout_min_s=values.required(settings.ELECTION_TIMEOUT_MIN_S),
         election_timeout_max_s=values.required(settings.ELECTION_TIMEOUT_MAX_S),
         heartbeat_s=values.required(settings.HEARTBEAT_S),
+        read_lease=values.required(settings.READ_LEASE),
         journal_segment_bytes=values.required(settings.JOURNAL_SEGMENT_BYTES),
         journal_kept_bytes=values.required(settings.JOURNAL_KEPT_BYTES),
         disk_reserve_bytes=values.required(settings.DISK_RESERVE_BYTES),

@@ -141,6 +141,9 @@ ELECTION_TIMEOUT_MAX_S = Setting("election_timeout_max_s", seconds(0.1, 120), _C
                                  "Maximum election timeout.", "SECONDS")
 HEARTBEAT_S = Setting("heartbeat_s", seconds(0.01, 30), _C.heartbeat_s,
                       "Interval between heartbeats of the leader.", "SECONDS")
+READ_LEASE = Setting("read_lease", read_flag, _C.read_lease,
+                     "As the leader, answer linearizable reads alone for 40 ms after a majority has answered. Turn it "
+                     "off on all nodes if a machine can be frozen together with its clocks.")
 JOURNAL_SEGMENT_BYTES = Setting("journal_segment_bytes", integer(1 << 20, 1 << 30), _C.journal_segment_bytes,
                                 "Maximum size of a journal file.", "BYTES")
 JOURNAL_KEPT_BYTES = Setting("journal_kept_bytes", integer(1 << 20, 1 << 40), _C.journal_kept_bytes,
@@ -174,7 +177,7 @@ SETTINGS: Final[tuple[AnySetting, ...]] = (
     TLS_CA, TLS_CERT, TLS_KEY, TLS_PEER_CA, TLS_PEER_CERT, TLS_PEER_KEY, INSECURE,
     ACCESS_ADMINS, TOKEN_ADDRESS, JWT_ISSUER, JWT_AUDIENCE, JWT_GROUPS_CLAIM, JWT_KEYS,
     AUDIT, AUDIT_FOLDER, AUDIT_KEPT_BYTES, HARDEN_PROCESS, ENCRYPTION_KEY, ENCRYPTION_OLD_KEY, RECOVERY_KEY,
-    ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
+    ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, READ_LEASE, JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
     DISK_RESERVE_BYTES, WATCH_HISTORY_EVENTS, MAX_CONCURRENT_CALLS, PAYLOAD_GRACE_S,
     ARCHIVES, RETENTION_EVERY_S, LOG_LEVEL, LOG_FORMAT, OTLP_ENDPOINT,
 )

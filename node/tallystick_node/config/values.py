@@ -114,6 +114,7 @@ class NodeConfig:
     election_timeout_min_s: float = 0.5
     election_timeout_max_s: float = 1.0
     heartbeat_s: float = 0.1
+    read_lease: bool = True
     journal_segment_bytes: int = 64 << 20
     journal_kept_bytes: int = 256 << 20
     disk_reserve_bytes: int = 64 << 20

@@ -13,6 +13,7 @@ acknowledged after the running one began.
 - `ReadRounds` belongs to one leadership. No round begins before an entry of the leader's own term is committed, since
   its commit index may be too low until then.
 - Each node waits for one read at a time, and a newer one replaces it. So the leader has at most one read per node.
+- A leader with a lease needs no round for its own callers: see `read_lease.py`.
 """
 
 from __future__ import annotations

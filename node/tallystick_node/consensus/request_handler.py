@@ -31,6 +31,7 @@ from tallystick_node.consensus.member_changes import Folders, NoFolders
 from tallystick_node.consensus.members import Members, decode_members
 from tallystick_node.consensus.proposals import Applied, Proposal, Proposals, Refused, Undecided
 from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus.read_lease import LEASE_READER, LEASE_VERSION, ReadLease
 from tallystick_node.consensus.replica_digests import DigestExchange
 from tallystick_node.consensus.settings import MAX_COMMAND_BYTES, MAX_INBOX_BYTES, MAX_INBOX_MESSAGES, Tuning
 from tallystick_node.storage.journal.journal import Journal
@@ -50,6 +51,7 @@ class RequestHandler(Generic[Result]):
             version.
         time: cluster time, which this class updates. None: proposals have no time.
         effects_id: random id that this node gives the cluster if it is the leader that raises the version to 2.
+        lease_clock: the clock of `ReadLease`. None: as a leader, this member asks a majority for all reads.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class RequestHandler(Generic[Result]):
         peer_versions: Callable[[], Mapping[str, int]] | None = None,
         time: ClusterClock | None = None,
         effects_id: bytes = b"",
+        lease_clock: Callable[[], float] | None = None,
     ) -> None:
         self.node_id = node_id
         self._first_members = replace(members, as_configured=True)
@@ -91,6 +94,7 @@ class RequestHandler(Generic[Result]):
         self._accepts_writes = True
         self._transfer: LeadershipTransfer | None = None
         self._read = LocalRead(rng.getrandbits(48))
+        self._lease = None if lease_clock is None else ReadLease(lease_clock)
         self._digests = DigestExchange(node_id, machine.digest_at)
         self.folders: Folders = NoFolders()
         """Data folders of the members, as far as they are known."""
@@ -182,6 +186,26 @@ class RequestHandler(Generic[Result]):
     def end_read(self) -> None:
         """Cancel the read that `begin_read` started."""
         self._read.end()
+
+    def request_lease(self) -> bool:
+        """On a leader: ask for a lease with the next step, if one is due. Return whether it was."""
+        lease, kernel = self._usable_lease, self.kernel
+        number = None if lease is None else lease.next_request(kernel.term, kernel.members)
+        if number is not None:
+            kernel.ask_read(LEASE_READER, number)
+        return number is not None
+
+    @property
+    def may_read_alone(self) -> bool:
+        """Whether a linearizable read can be served now: this member has a lease, and has applied all it committed."""
+        lease, kernel = self._usable_lease, self.kernel
+        is_applied = self._machine.applied_index >= kernel.commit_index
+        return lease is not None and is_applied and lease.holds(kernel.term, kernel.members)
+
+    @property
+    def _usable_lease(self) -> ReadLease | None:
+        is_only_leader = self.kernel.is_leader and not self.kernel.has_asked_successor
+        return self._lease if is_only_leader and self.version >= LEASE_VERSION else None
 
     def transfer_leadership(self, to_node_id: str | None = None) -> None:
         """On a leader: transfer leadership to this voter, or to the one with most of the log."""
@@ -378,6 +402,8 @@ class RequestHandler(Generic[Result]):
         for read in self.kernel.reads:
             if read.node_id == self.node_id:
                 self._read.on_answer(read.number, read.index)
+            elif read.node_id == LEASE_READER and self._lease is not None:
+                self._lease.on_confirmed(read.number)
             else:
                 reply = ReadReply(number=read.number, index=read.index)
                 self._deferred.append((read.node_id, RaftMessage(term=self.kernel.term, read_reply=reply)))

@@ -159,6 +159,13 @@ class Runner(Generic[Result]):
         finally:
             self._callers.remove(proposal_id)
 
+    def read_under_lease(self) -> bool:
+        """Return whether a linearizable read can be served at once; else call `confirm_read`. Renews the lease."""
+        is_served = self._replica.may_read_alone and not self._stopping
+        if self._replica.request_lease() and is_served:  # otherwise it shares the round of `confirm_read`
+            self._wake.set()
+        return is_served
+
     async def confirm_read(self, timeout_s: float) -> None:
         """Return once this node has applied everything that any node acknowledged before the call. One call at a time.
 

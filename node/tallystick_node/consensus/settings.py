@@ -55,6 +55,13 @@ LOST_LEADER_BEATS: Final = 2
 """A leader counts as gone when the link to it broke and it was silent for so many heartbeats: its process has ended.
 The other voters ask for an election one after the other, a heartbeat apart, so that they do not split the votes."""
 
+VOTE_PAUSE_S: Final = 0.05
+"""Time after a message of the leader, and after a start, in which a member gives no vote, whatever its settings are. It
+is the lowest `election_timeout_min_s`."""
+
+READ_LEASE_S: Final = 0.04
+"""Time after its request to a majority for which a leader answers linearizable reads alone."""
+
 STEP_DOWN_ELECTIONS: Final = 1
 """Additional election timeouts for which a member that could not write lets others become leader."""
 

@@ -152,11 +152,12 @@ class ReplicatedLog:
         if not self._runner.may_be_read:
             raise Unavailable("this node's state is damaged or incomplete; use another node", reason=Reason.BEHIND)
         if read_from.consistency is Consistency.LINEARIZABLE:
-            try:
-                async with asyncio.timeout(read_from.timeout_s):
-                    await self._barrier.wait()
-            except TimeoutError:
-                raise NoLeader("no majority answered this node in time") from None
+            if not self._runner.read_under_lease():
+                try:
+                    async with asyncio.timeout(read_from.timeout_s):
+                        await self._barrier.wait()
+                except TimeoutError:
+                    raise NoLeader("no majority answered this node in time") from None
             _recheck()
         elif read_from.consistency is Consistency.SESSION:
             await self.reach(read_from.position, read_from.timeout_s)

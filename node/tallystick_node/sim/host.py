@@ -185,6 +185,10 @@ class SimHost:
         """Return the monotonic clock, which stops with the machine, as on a virtual machine."""
         return self.clock()
 
+    def lease_clock(self) -> float:
+        """Return a clock that continues while the machine is suspended, which leases of leaders require."""
+        return self._machine.loop.time()
+
     def random_bytes(self, count: int) -> bytes:
         return self._rng.randbytes(count)
 

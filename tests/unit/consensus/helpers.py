@@ -113,6 +113,7 @@ class Member:
             rng=rng or random.Random(ord(name)),
             peer_versions=peer_versions,
             effects_id=f"of {name}".encode(),
+            lease_clock=self.clock,
         )
         self.kernel = self.replica.kernel
         for peer in peers:

@@ -12,7 +12,7 @@ import pytest
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.raft.raft import RaftCore
 from tallystick_node.consensus.replica import Replica, StepOutput
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.settings import VOTE_PAUSE_S, Tuning
 from tallystick_node.storage.journal import journal as journal_module
 from tests.simulation.seed import Plan, SeedPassed, run_seed
 from tests.unit.consensus.helpers import TUNING, Member, RecordingMachine, accepted, append, ask_vote, bodies
@@ -133,7 +133,7 @@ def test_a_vote_survives_a_crash() -> None:
     assert len(bodies(member.settle(), "vote_reply")) == 1
     member.files.crash()
     again = Member(files=member.files)
-    again.settle()
+    again.wait(VOTE_PAUSE_S)
     again.receive("c", ask_vote(7, (1, 0)))
     assert bodies(again.settle(), "vote_reply") == []
     assert again.kernel.term == 7

@@ -12,7 +12,7 @@ import pysyncobj.syncobj as engine
 from tallystick.peer.v1.peer_pb2 import AppendReply, RaftMessage, TimeoutNow
 from tallystick_node.consensus.raft.patched_syncobj import ELECTION_GRANTED_S
 from tallystick_node.consensus.raft.replication import LogReplication
-from tallystick_node.consensus.settings import LOST_LEADER_BEATS, STEP_DOWN_ELECTIONS
+from tallystick_node.consensus.settings import LOST_LEADER_BEATS, STEP_DOWN_ELECTIONS, VOTE_PAUSE_S
 
 
 class Elections(LogReplication):
@@ -40,7 +40,8 @@ class Elections(LogReplication):
         if leader is None or leader in self._SyncObj__connectedNodes:
             return math.inf
         turn = [voter for voter in self._members.voter_ids if voter != leader.id].index(self._node_id)
-        return self._last_leader_contact_s + (LOST_LEADER_BEATS + 1 + turn) * self._tuning.heartbeat_s
+        silent_s = max(LOST_LEADER_BEATS * self._tuning.heartbeat_s, VOTE_PAUSE_S)  # the others vote from then on
+        return self._last_leader_contact_s + silent_s + (1 + turn) * self._tuning.heartbeat_s
 
     @property
     def _election_backoff_s(self) -> float:
@@ -73,7 +74,13 @@ class Elections(LogReplication):
 
     def transfer_leadership(self, node_id: str) -> None:
         """Ask a voter that has this leader's entire log to start an election at once (Ongaro's thesis, 3.10)."""
+        self._transferred_term = self.term
         self._outbox.messages.append((node_id, RaftMessage(term=self.term, timeout_now=TimeoutNow())))
+
+    @property
+    def has_asked_successor(self) -> bool:
+        """Whether this member has asked another to take over in this term, even if that has failed so far."""
+        return self._transferred_term == self.term
 
     @property
     def is_requested_by_leader(self) -> bool:
@@ -131,7 +138,7 @@ class Elections(LogReplication):
         return is_asked and not self._raft_log.contains_member(self._node_id)
 
     def _leader_is_alive(self) -> bool:
-        if self.is_leader:
+        if self.is_leader or self._pauses_votes:
             return True
         leader, longest_s = self._SyncObj__raftLeader, self._tuning.election_min_s
         if leader not in self._SyncObj__connectedNodes:

@@ -19,7 +19,7 @@ from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.outgoing_messages import OutgoingMessages, RaftView
 from tallystick_node.consensus.pysyncobj_patches import DisabledSerializer, DurableMatchIndex, Peer
 from tallystick_node.consensus.send_window import SendWindow
-from tallystick_node.consensus.settings import COMMIT_NOTICE_S, Tuning
+from tallystick_node.consensus.settings import COMMIT_NOTICE_S, VOTE_PAUSE_S, Tuning
 
 ELECTION_GRANTED_S: Final = 0.0
 """Election deadline after a won pre-vote. No clock shows this time. Any vote, leader or newer term replaces it."""
@@ -86,6 +86,10 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
         """Proposed entry for the next step."""
         self._outbox = OutgoingMessages(cast("RaftView", self))  # the complete object implements it
         self._last_leader_contact_s = clock() - tuning.election_max_s
+        self._restarted_s = clock() if raft_log.getCurrentTerm() else -math.inf
+        """Time of the start, if an earlier process may have answered a leader."""
+        self._transferred_term = 0
+        """Newest term in which this member led, and asked another to take over."""
         self.committed: list[int] = []
         """Indexes of newly committed entries, in order, until the replica takes them."""
         self.stands_back = False
@@ -170,6 +174,18 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
     def _may_lead(self) -> bool:
         return self._is_voter and not self.is_behind and not self.lost_index
 
+    @property
+    def _pauses_votes(self) -> bool:
+        """Whether a leader's lease may rest on an answer of this member, which must then help to elect no other."""
+        return self._clock() < max(self._last_leader_contact_s, self._restarted_s) + VOTE_PAUSE_S
+
+    @property
+    def _may_use_grant(self) -> bool:
+        """Whether to start the granted election. Pre-votes may arrive after this member has answered its leader."""
+        votes, term = self._votes, self.term + 1
+        is_granted = votes.granted_term == term and self._may_lead
+        return is_granted and (votes.handed_over_term == term or not self._pauses_votes)
+
     def pop_messages(self) -> list[tuple[str, RaftMessage]]:
         """Return the messages since the last call, in order, as (peer id, message)."""
         taken, self._outbox.messages = self._outbox.messages, []
@@ -196,8 +212,7 @@ class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
         deadline passed in between. A grant that this tick does not use expires.
         """
         deadline_s = self._SyncObj__raftElectionDeadline
-        is_granted = self._votes.granted_term == self.term + 1 and self._may_lead
-        if deadline_s == ELECTION_GRANTED_S and not is_granted:  # for an older term, or before it lost its vote
+        if deadline_s == ELECTION_GRANTED_S and not self._may_use_grant:
             deadline_s = self._clock() + self._SyncObj__generateRaftTimeout()
         is_alone = not self._SyncObj__otherNodes and self._may_lead
         if not is_alone and deadline_s != ELECTION_GRANTED_S:
