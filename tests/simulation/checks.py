@@ -162,17 +162,17 @@ def _check_nodes(cluster: SimCluster) -> None:
 
 
 async def _operate(cluster: SimCluster, members: Sequence[MemberInfo]) -> None:
-    """Do what the guide to operations asks for before a member starts again with an empty folder.
+    """Do what the guide to operations asks for after removals.
 
-    Removed nodes are stopped. A member whose settings name removed nodes alone gets the present members.
+    Removed nodes that still run are stopped, since their watches get no events. A member whose settings name removed
+    nodes alone gets the present members.
     """
     names = {member.node_id for member in members}
+    cluster.kill(*(name for name, node in cluster.nodes.items() if name not in names and node.is_up))
     nodes = [cluster.nodes[name] for name in cluster.node_ids if name in names]
     outdated = [node for node in nodes if not names & {each.node_id for each in node.config.members} - {node.name}]
     if len(names) == 1 or not (outdated or any(node.machine.has_lost_data for node in nodes)):
         return
-    for name in set(cluster.node_ids) - names:
-        cluster.kill(name)
     present = tuple(
         Member(member.node_id, client_endpoint=member.client_endpoint, peer_endpoint=member.peer_endpoint)
         for member in members
