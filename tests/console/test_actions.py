@@ -40,14 +40,15 @@ def counting(client, name, **more):
 
     agent = client.agent(name)
     agent.save({"limit": 1, "n": 0, "seen": 1, **more})
-    with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(client.agent(name).run, work, ttl_s=60)
-        try:
-            until(lambda: agent.get_state()["n"] > 0)
-            yield agent
-        finally:
-            done.set()
-        run.result(DEADLINE_S)
+    pool = ThreadPoolExecutor(1)
+    run = pool.submit(client.agent(name).run, work, ttl_s=60)
+    try:
+        until(lambda: agent.get_state()["n"] > 0)
+        yield agent
+    finally:
+        done.set()
+        pool.shutdown(wait=False)  # a test that failed may leave the run paused until the console ends
+    run.result(DEADLINE_S)
 
 
 def continues(agent):
