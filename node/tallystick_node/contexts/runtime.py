@@ -188,7 +188,8 @@ class _ReplicationListener:
                 pass
 
     def contexts_replaced(self) -> None:
-        """Do nothing: documents without a record are not announced to other nodes."""
+        """Request missing edits now: a snapshot brings epochs without their events."""
+        self._exchange.on_epoch_applied(None)
 
 
 def _make_exchange(

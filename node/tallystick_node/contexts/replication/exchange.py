@@ -116,8 +116,8 @@ class ContextExchange:
         for peer in self._peers.values():
             peer.outbox.put_presence(guid, states)
 
-    def on_epoch_applied(self, document: ContextId) -> None:
-        """Notify incoming streams that this node has applied a document's new epoch."""
+    def on_epoch_applied(self, document: ContextId | None) -> None:
+        """Notify incoming streams that this node has applied a document's new epoch. None: of any documents."""
         self._servicer.on_epoch_applied(document)
 
     def remove(self, guid: bytes) -> None:

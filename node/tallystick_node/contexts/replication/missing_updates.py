@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tallystick_node.contexts.ids import ContextId
@@ -48,6 +49,9 @@ class MissingUpdates:
 
     def __len__(self) -> int:
         return len(self._missing)
+
+    def __iter__(self) -> Iterator[ContextId]:
+        return iter(self._missing)
 
     def __contains__(self, document: object) -> bool:
         return document in self._missing

@@ -118,9 +118,11 @@ class Receiver:
             self._missing.record_missing(document, 0, self._now_s())
         self._look.set()
 
-    def on_epoch_applied(self, document: ContextId) -> None:
-        """Request missing edits of a document now, because this node has applied its epoch."""
-        self._missing.retry_now(document, self._now_s())
+    def on_epoch_applied(self, document: ContextId | None) -> None:
+        """Request missing edits of a document now, because this node has applied its epoch. None: of all documents."""
+        now_s = self._now_s()
+        for each in self._missing if document is None else (document,):
+            self._missing.retry_now(each, now_s)
         self._look.set()
 
     async def take(self, frame: peer_pb2.ContextFrame) -> None:

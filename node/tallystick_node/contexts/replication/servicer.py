@@ -98,8 +98,8 @@ class ContextServicer:
         stream = self._streams.of(peer_id)
         return stream.receiver if stream is not None else None
 
-    def on_epoch_applied(self, document: ContextId) -> None:
-        """Notify all streams that this node has applied a document's epoch."""
+    def on_epoch_applied(self, document: ContextId | None) -> None:
+        """Notify all streams that this node has applied a document's epoch. None: of any documents."""
         for stream in self._streams:
             stream.receiver.on_epoch_applied(document)
 

@@ -13,7 +13,9 @@ from tallystick.testing.wait import eventually
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.replication import missing_updates
 from tallystick_node.contexts.replication.limits import DIFFS_AT_ONCE
+from tallystick_node.contexts.runtime import _ReplicationListener
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import (
     COMPARE_METHOD,
@@ -177,6 +179,26 @@ async def test_only_equal_epochs_exchange_and_an_older_one_waits_until_its_log_h
         b.documents.epochs[GUID] = 2
         await a.documents.until(lambda: ("b", new, number) in a.documents.acks)
         assert a.is_like(b)
+
+
+async def test_edits_that_waited_for_their_epoch_are_requested_after_a_snapshot(monkeypatch):
+    monkeypatch.setattr(missing_updates, "TRY_AGAIN_MIN_S", 3600)
+    monkeypatch.setattr(missing_updates, "ASK_AGAIN_MAX_S", 3600)
+    postponed, retry_later = asyncio.Event(), missing_updates.MissingUpdates.retry_later
+    monkeypatch.setattr(
+        missing_updates.MissingUpdates, "retry_later", lambda *arguments: (retry_later(*arguments), postponed.set())
+    )
+    async with exchanging("a") as a, exchanging("b") as b:
+        new = ContextId(GUID, 2)
+        a.documents.epochs[GUID] = 2
+        connect(a, b)
+        number = a.documents.edit(update(1, 0, "x"), new)
+        await asyncio.wait_for(postponed.wait(), DEADLINE_S)
+
+        b.documents.epochs[GUID] = 2
+        _ReplicationListener(b.exchange).contexts_replaced()
+
+        await a.documents.until(lambda: ("b", new, number) in a.documents.acks)
 
 
 async def test_a_worker_that_is_down_for_a_while_loses_nothing() -> None:
