@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
-from pycrdt import Array, Map, Text
+from pycrdt import Array, Map, Text, merge_updates
 
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.limits import BASE_WRITER
@@ -305,3 +306,25 @@ def test_a_node_that_missed_an_epoch_carries_nothing_over(asker: Asker, tmp_path
     assert not start(asker, rebuild(there, epoch=2), epoch=3).merged.update
     assert asker.json(epoch=3) == there.json(epoch=2) == b'{"tasks":{"t2":"open"}}'
     there.desk.close()
+
+
+@pytest.mark.xfail(strict=True, reason="a known issue of docs/architecture.md: both conversions use the same ids")
+def test_late_edits_that_two_nodes_got_in_different_groups_are_kept(asker, tmp_path):
+    (tmp_path / "other").mkdir()
+    with closing((other := Asker(tmp_path / "other")).desk):
+        replica = filled()
+        for node in (asker, other):
+            node.merge(replica.doc.get_update())
+        base = rebuild(asker)
+        for node in (asker, other):
+            start(node, base)
+        first = replica.set("late", 1)
+        second = replica.edit(lambda: replica.sequence().append("later"))
+
+        alone = asker.merge(first, epoch=2, carry_over=True)
+        together = other.merge(merge_updates(first, second), epoch=2, carry_over=True)
+
+    content = Replica(FIRST + 1)
+    for update in (base, alone.update, together.update):
+        content.hear(update)
+    assert (content.map().get("late"), content.sequence()[-1]) == (1, "later")
