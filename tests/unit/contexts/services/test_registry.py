@@ -48,6 +48,9 @@ class AgreeingRunner:
     async def propose(self, data: bytes, _timeout_s: float) -> Outcomes:
         return self.apply(data)
 
+    def read_under_lease(self):
+        return False
+
     async def confirm_read(self, _timeout_s: float) -> None:
         self.confirmed += 1
         while self.late:
