@@ -196,10 +196,14 @@ class ReplicatedLog:
         Raises:
             Unavailable: `BEHIND`, a member has an older version.
         """
+        if not await self.has_version(version, needed, timeout_s):
+            raise Unavailable(f"{what} works only once all nodes are upgraded to this version", reason=Reason.BEHIND)
+
+    async def has_version(self, version: Callable[[], int], needed: int, timeout_s: float) -> bool:
+        """Return whether every member reads the commands of a version, after catching up if it doesn't seem so."""
         if version() < needed:
             await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
-        if version() < needed:
-            raise Unavailable(f"{what} works only once all nodes are upgraded to this version", reason=Reason.BEHIND)
+        return version() >= needed
 
     async def reach(self, position: int, timeout_s: float) -> None:
         """Wait until this node has applied a global position.
