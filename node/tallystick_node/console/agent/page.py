@@ -13,6 +13,7 @@ from tallystick_node.console import formats, libraries, limits, paths
 from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.agent import lists, point_parts
 from tallystick_node.console.agent.chart import Chart
+from tallystick_node.console.agent.knowledge_part import KnowledgePart
 from tallystick_node.console.agent.log_reads import Head, take
 from tallystick_node.console.agent.points import find_point, outside
 from tallystick_node.console.agent.rows import Pages, Row, Rows, icon_button
@@ -34,7 +35,7 @@ _LISTS: Mapping[str, Part] = {
 _DETAILS: Mapping[str, Part] = {
     "State": point_parts.state_part,
     "Difference": point_parts.DifferencePart,
-    "Knew": point_parts.KnowledgePart,
+    "Knew": KnowledgePart,
     "Writers": point_parts.WritersPart,
 }
 

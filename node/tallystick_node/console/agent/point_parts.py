@@ -13,7 +13,6 @@ from tallystick import DecidedMutation
 from tallystick.history import diff
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.agent import summaries
-from tallystick_node.console.agent.knowledge_part import KnowledgePart
 from tallystick_node.console.agent.log_reads import Head, read_head
 from tallystick_node.console.agent.points import find_point, outside
 from tallystick_node.console.agent.rows import Pages, Row, Rows
@@ -23,8 +22,6 @@ from tallystick_node.console.widgets.difference import difference
 from tallystick_node.console.widgets.notice import Notice
 from tallystick_node.console.widgets.text import heading, link, muted, text
 from tallystick_node.console.widgets.value import JsonValue
-
-__all__ = ["DifferencePart", "KnowledgePart", "WritersPart", "mutation_part", "state_part"]
 
 
 def mutation_part(visit: Visit) -> None:
