@@ -31,6 +31,16 @@ BASE_BYTES: Final = 1536 * 1024
 """The content at the start of an epoch, which is stored in the replicated log. A larger document cannot be
 compacted."""
 
+RENUMBERED_BYTES: Final = 4 * 1024 * 1024
+"""A document with its history, up to which a compaction keeps late edits however they are sent. Its cost, in the
+compaction and for the first late edit on a node, is about 2 s and 100 MiB for each MiB."""
+
+CARRIED_UPDATES: Final = 10_000
+"""Late updates of one writer that are converted to a new epoch; more are refused with `CONTEXT_QUOTA`."""
+
+CONVERTER_IDLE_S: Final = 60.0
+"""Time after the last late update for which the previous epoch of its document stays in memory."""
+
 VERSION_BYTES: Final = 1536 * 1024
 """A named version, compressed. It is stored in the replicated log."""
 

@@ -102,7 +102,9 @@ class ContextRuntime:
         self.hub.presence.on_local(self.exchange.push_presence)
         decided.listen(_ReplicationListener(self.exchange))
         self.verifying = ReplicaVerification(decided, self.exchange.compare, node_id=node_id, voters=voters)
-        self.compacting = EpochCompaction(decided, DocumentQueries(self.hub), self.exchange.compare, voters)
+        self.compacting = EpochCompaction(
+            decided, DocumentQueries(self.hub), self.exchange.compare, voters, among.version
+        )
         self._seals = StaleSealTask(decided, node_id=node_id, leads=among.leads, clock=host.clock)
 
     def report(self) -> cluster_pb2.ContextsStatus | None:

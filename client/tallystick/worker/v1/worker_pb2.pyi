@@ -724,16 +724,20 @@ class Rebuild(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    MAY_RENUMBER_FIELD_NUMBER: _builtins.int
+    may_renumber: _builtins.bool
+    """every node can convert late updates for a base that is made by renumbering"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     def __init__(
         self,
         *,
         id: _peer_pb2.ContextId | None = ...,
+        may_renumber: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "may_renumber", b"may_renumber"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,12 +1,10 @@
-"""Starts epochs, and converts updates that arrive late from the previous epoch.
+"""Starts epochs.
 
 An epoch is a generation of a document, rebuilt without its history. The *seal* is the state that the old epoch had when
 it became read-only.
 
 - The base of an epoch holds the content as insertions of writer 1, and records the seal (`seal.py`).
-- The old state at the seal is stored with the base. Both have the same content, so a change to one is replayed in the
-  other at the same position. Each writer has its own pair of documents. So all nodes convert the same update to the
-  same bytes, and merging it twice is harmless.
+- The old state at the seal is stored with the base, to convert updates that arrive late (`late_updates.py`).
 - A node that had updates beyond the seal converts them itself, as if their authors had sent them now. They are not
   duplicated if other nodes had them too, or if clients send them again. But updates that depend on late edits of
   others, or contain edits of several authors, get a new writer id, and appear twice if another node had them too.
@@ -16,51 +14,38 @@ it became read-only.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
-
-from tallystick.errors import Invalid, QuotaExceeded, Reason, TallystickError, Unavailable
+from tallystick.errors import TallystickError, Unavailable
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.content_edits import copy_roots
-from tallystick_node.contexts.documents.crdt import Crdt, CrdtError, call_pycrdt
-from tallystick_node.contexts.documents.database import DocumentDatabase, DocumentRow
+from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt
+from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument
+from tallystick_node.contexts.documents.late_updates import LateUpdates
 from tallystick_node.contexts.documents.merge import UpdateMerger
 from tallystick_node.contexts.documents.replay import replay
 from tallystick_node.contexts.documents.seal import SplitDocument, UpdateAfterSeal, mark, split_at_seal
-from tallystick_node.contexts.documents.to_json import check_readable
+from tallystick_node.contexts.documents.to_json import check_readable, render
 from tallystick_node.contexts.ids import ContextId
-from tallystick_node.contexts.limits import BASE_WRITER
-from tallystick_node.contexts.updates import state_vectors
+from tallystick_node.contexts.limits import BASE_WRITER, RENUMBERED_BYTES
+from tallystick_node.contexts.updates.renumbering import Renumbering
 from tallystick_node.contexts.updates.validation import UpdateSender, validate_update
-
-CARRIED_UPDATES: Final = 10_000
-"""Updates of one writer that can be converted to one epoch."""
-
-_NO_UPDATE: Final = b"\x00\x00"
-
-
-class _Pair(NamedTuple):
-    """One writer's copies of the old epoch and of this one."""
-
-    life: int
-    writer: int
-    turns: int
-    old: Crdt
-    mirror: Crdt
 
 
 class Epochs:
     """Starts epochs of the documents in a cache."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache, merger: UpdateMerger) -> None:
+    def __init__(self, rows: DocumentDatabase, library: DocumentCache, merger: UpdateMerger, late: LateUpdates) -> None:
         self._rows = rows
         self._library = library
         self._merger = merger
-        self._pair: _Pair | None = None
+        self._late = late
 
-    def rebuild(self, document: ContextId) -> bytes:
+    def rebuild(self, document: ContextId, *, may_renumber: bool) -> bytes:
         """Return the content as one new update of writer 1.
+
+        Args:
+            may_renumber: every node converts late updates by `Renumbering` if the base says so.
 
         Raises:
             Conflict, Unavailable: as `DocumentCache.open`.
@@ -68,10 +53,9 @@ class Epochs:
             CrdtError: pycrdt failed.
         """
         loaded = self._library.open(document)
-        made = Crdt(BASE_WRITER)
         check_readable(loaded.crdt)
-        call_pycrdt(copy_roots, loaded.crdt, made)
-        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes())
+        made, digest = (_renumber(loaded.crdt) if may_renumber else None) or _copy(loaded.crdt)
+        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest)
         base = made.encode()
         made.close()
         return base
@@ -142,7 +126,7 @@ class Epochs:
             return None
         loaded = self._library.open(ContextId.of(start.id))
         try:
-            carried = self.carry_over(loaded, late.update, late.edit, start.now_unix_ms, start.schema, may_clash=True)
+            carried = self._late.merge(loaded, late.update, late.edit, start.now_unix_ms, start.schema, may_clash=True)
         except TallystickError:
             return None
         return None if carried.lacks_state_vector else carried
@@ -163,74 +147,19 @@ class Epochs:
         merged.update = update
         return merged
 
-    # Late updates.
 
-    def carry_over(
-        self,
-        loaded: LoadedDocument,
-        update: bytes,
-        edit: context_pb2.Edit,
-        now_unix_ms: int,
-        schema: bytes = b"",
-        *,
-        may_clash: bool = False,
-    ) -> worker_pb2.Merged:
-        """Convert an update that a writer made in the previous epoch, and merge the result into this one.
+def _renumber(source: Crdt) -> tuple[Crdt, bytes] | None:
+    """Return the content under new ids, and their digest; None if the document is too large."""
+    state = source.encode()
+    if len(state) > RENUMBERED_BYTES:
+        return None
+    renumbering, made = Renumbering(state), Crdt(BASE_WRITER)
+    made.apply_all((renumbering.base(),))
+    # The order of the items was computed without pycrdt. Should they ever disagree, readers have seen that of pycrdt.
+    return (made, renumbering.digest) if render(made) == render(source) else None
 
-        Raises:
-            Unavailable: BEHIND, this node does not have the state at the seal.
-            Conflict: EPOCH_CONFLICT, the update changes XML, which cannot be converted.
-            Invalid, QuotaExceeded: as `UpdateMerger.merge`.
-        """
-        pair = self._pair_of(loaded.row, edit.writer)
-        self._pair = None
-        admitted = validate_update(
-            update,
-            pair.old.vector(),
-            origin=UpdateSender.CLIENT,
-            writer=edit.writer,
-            known_deletes=pair.old.deletes(),
-            takes_subdocuments=False,
-        )
-        if admitted.lacks:
-            lacks = state_vectors.encode(pair.old.vector())
-            return worker_pb2.Merged(number=loaded.row.number, lacks_state_vector=lacks)
-        if pair.turns >= CARRIED_UPDATES:
-            raise QuotaExceeded(
-                f"at most {CARRIED_UPDATES} updates of a writer can be converted to a new epoch",
-                reason=Reason.CONTEXT_QUOTA,
-            )
-        made = _NO_UPDATE
-        if admitted.is_novel:
-            made = self._replay(pair, update)
-        merged = self._merger.merge(
-            loaded, made, UpdateSender.CLIENT, edit, now_unix_ms, schema=schema, may_clash=may_clash
-        )
-        if merged.is_novel:
-            merged.update = made
-        if admitted.is_novel:
-            self._library.mark_changed(loaded)
-            self._rows.carry(pair.life, pair.writer, pair.turns + 1, update, made)
-            self._pair = pair._replace(turns=pair.turns + 1)
-        return merged
 
-    def _replay(self, pair: _Pair, update: bytes) -> bytes:
-        try:
-            return replay(pair.old, pair.mirror, (update,))
-        except CrdtError as error:
-            raise Invalid(f"pycrdt refuses the update: {error}", reason=Reason.MALFORMED_UPDATE) from error
-
-    def _pair_of(self, row: DocumentRow, writer: int) -> _Pair:
-        turns = self._rows.turns(row.life, writer)
-        if self._pair is not None and self._pair[:3] == (row.life, writer, turns):
-            return self._pair
-        epoch = self._rows.epoch(row.life)
-        if epoch is None or not epoch[0]:
-            raise Unavailable("this node does not have the content that the epoch started with", reason=Reason.BEHIND)
-        old, mirror = Crdt(), Crdt(writer)
-        old.apply_all((epoch[0],))
-        mirror.apply_all((epoch[1],))
-        for old_update, new_update in self._rows.carried(row.life, writer):
-            old.apply_all((old_update,))
-            mirror.apply_all((new_update,))
-        return _Pair(row.life, writer, turns, old, mirror)
+def _copy(source: Crdt) -> tuple[Crdt, None]:
+    made = Crdt(BASE_WRITER)
+    call_pycrdt(copy_roots, source, made)
+    return made, None

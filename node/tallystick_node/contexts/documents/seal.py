@@ -2,6 +2,7 @@
 
 - The seal is stored in the reserved root: a state vector and the deletions. Deletions larger than
   `SEALED_DELETES_BYTES` are omitted; then deletions beyond the seal are lost.
+- A base that was made by `Renumbering` records its digest too. All nodes convert late updates by that method then.
 - An update is beyond the seal if it has ids that are not in it, or if it only deletes, and the seal lacks a deletion.
 - This node knows the content at the seal only if the updates within it are complete.
 """
@@ -28,6 +29,7 @@ SEALED_DELETES_BYTES: Final = 8 * 1024
 
 _VECTOR: Final = "sealed"
 _DELETES: Final = "sealed_deletes"
+_RENUMBERING: Final = "sealed_ids"
 """Keys in the reserved root."""
 
 
@@ -37,6 +39,8 @@ class Sealed(NamedTuple):
     vector: Mapping[int, int]
     deletes: Deletes | None
     """None: not recorded."""
+    renumbering: bytes | None
+    """`Renumbering.digest`; None: the base is a copy that pycrdt made."""
 
 
 class UpdateAfterSeal(NamedTuple):
@@ -58,13 +62,19 @@ class SplitDocument(NamedTuple):
     """The updates beyond the seal, in the order in which they were merged."""
 
 
-def mark(crdt: Crdt, vector: Mapping[int, int], deletes: Deletes) -> None:
-    """Record the seal in a base. May raise any exception of pycrdt."""
+def mark(crdt: Crdt, vector: Mapping[int, int], deletes: Deletes, renumbering: bytes | None) -> None:
+    """Record the seal in a base, in place of the previous one. May raise any exception of pycrdt."""
     marks: Map[object] = crdt.doc.get(RESERVED_ROOT, type=Map)
-    marks[_VECTOR] = state_vectors.encode(vector)
     encoded = deletions.encode(deletes)
-    if len(encoded) <= SEALED_DELETES_BYTES:
-        marks[_DELETES] = encoded
+    for key, value in (
+        (_VECTOR, state_vectors.encode(vector)),
+        (_DELETES, encoded if len(encoded) <= SEALED_DELETES_BYTES else None),
+        (_RENUMBERING, renumbering),
+    ):
+        if value is not None:
+            marks[key] = value
+        elif key in marks:
+            del marks[key]
 
 
 def sealed_of(base: bytes) -> Sealed:
@@ -79,7 +89,9 @@ def seal_in(crdt: Crdt) -> Sealed:
     marks: Map[object] = crdt.doc.get(RESERVED_ROOT, type=Map)
     vector, deletes = (_bytes_at(marks, key) for key in (_VECTOR, _DELETES))
     return Sealed(
-        {} if vector is None else state_vectors.decode(vector), None if deletes is None else deletions.decode(deletes)
+        {} if vector is None else state_vectors.decode(vector),
+        None if deletes is None else deletions.decode(deletes),
+        _bytes_at(marks, _RENUMBERING),
     )
 
 

@@ -32,6 +32,7 @@ from tallystick_node.contexts.documents.database import RowDamagedError
 from tallystick_node.contexts.documents.database_copy import DatabaseCopies, Run
 from tallystick_node.contexts.documents.document_cache import DocumentCache, stop_for_damage
 from tallystick_node.contexts.documents.epochs import Epochs
+from tallystick_node.contexts.documents.late_updates import LateUpdates
 from tallystick_node.contexts.documents.merge import ORIGINS, UpdateMerger
 from tallystick_node.contexts.documents.overlaps import LayoutCache, Overlaps
 from tallystick_node.contexts.documents.queries import DocumentReader
@@ -92,7 +93,8 @@ class DocumentStore:
         self._blame_query = BlameQuery(self._rows, self._library, self._layouts)
         self._overlaps = Overlaps(self._rows, self._library, self._layouts)
         self._comparer = Comparer(self._rows, self._library, self._sums)
-        self._epochs = Epochs(self._rows, self._library, self._merger)
+        self._late = LateUpdates(self._rows, self._library, self._merger, clock)
+        self._epochs = Epochs(self._rows, self._library, self._merger, self._late)
         self._compaction = HistoryCompaction(
             self._rows, self._library, self._merger, history_updates=history_updates, history_bytes=history_bytes
         )
@@ -111,9 +113,7 @@ class DocumentStore:
             "overlaps": lambda request: worker_pb2.Response(overlaps=self._overlaps.list_overlaps(request.overlaps)),
             "restore": lambda request: worker_pb2.Response(done=self._restorer.restore(request.restore)),
             "forget": self._delete,
-            "rebuild": lambda request: worker_pb2.Response(
-                data=self._outgoing.first(self._epochs.rebuild(ContextId.of(request.rebuild.id)))
-            ),
+            "rebuild": self._rebuild,
             "start_epoch": lambda request: worker_pb2.Response(done=self._epochs.start(request.start_epoch)),
             "list_documents": self._list_documents,
             "squash": self._squash,
@@ -191,6 +191,7 @@ class DocumentStore:
         self._library.save()
 
     def _shrink(self) -> None:
+        self._late.shrink()
         gone = self._library.shrink()
         try:
             self._rows.commit()
@@ -251,7 +252,7 @@ class DocumentStore:
         update = self._incoming.take(merge.staged) if merge.HasField("staged") else merge.update
         loaded = self._library.open(ContextId.of(merge.id))
         if merge.carry_over:
-            merged = self._epochs.carry_over(loaded, update, merge.edit, merge.now_unix_ms, merge.schema)
+            merged = self._late.merge(loaded, update, merge.edit, merge.now_unix_ms, merge.schema)
         else:
             merged = self._merger.merge(
                 loaded, update, origin, merge.edit, merge.now_unix_ms,
@@ -261,6 +262,10 @@ class DocumentStore:
         if merge.HasField("staged") and not merged.is_preparation:
             merged.update = b""  # too large for a response: subscribers and peers fetch a diff
         return worker_pb2.Response(merged=merged)
+
+    def _rebuild(self, request: worker_pb2.Request) -> worker_pb2.Response:
+        base = self._epochs.rebuild(ContextId.of(request.rebuild.id), may_renumber=request.rebuild.may_renumber)
+        return worker_pb2.Response(data=self._outgoing.first(base))
 
     def _stage(self, request: worker_pb2.Request) -> worker_pb2.Response:
         self._incoming.stage(request.stage)

@@ -30,6 +30,8 @@ from tallystick_node.core.context_types import ContextChange, ContextEvent, Cont
 
 log = logging.getLogger(__name__)
 
+RENUMBERING_VERSION: Final = 6
+"""Peer version from which nodes convert late updates by `Renumbering`."""
 EQUAL_S: Final = 10.0
 """Time in which all voters must reach the same content."""
 SEALED_S: Final = 30.0
@@ -47,7 +49,7 @@ class Documents(Protocol):
         """Return the encoded size of a document. Raises as `DocumentWorker.ask`."""
         ...
 
-    def rebuilt(self, document: ContextId) -> AsyncGenerator[bytes, None]:
+    def rebuilt(self, document: ContextId, *, may_renumber: bool) -> AsyncGenerator[bytes, None]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
         ...
 
@@ -66,6 +68,7 @@ class EpochCompaction:
 
     Args:
         voters: returns the ids of the current voters.
+        version: returns the newest peer version that every member reads.
         equal_s: time in which all voters must reach the same content.
     """
 
@@ -75,12 +78,14 @@ class EpochCompaction:
         documents: Documents,
         compare: Comparison,
         voters: Callable[[], frozenset[str]],
+        version: Callable[[], int],
         equal_s: float = EQUAL_S,
     ) -> None:
         self._decided = decided
         self._documents = documents
         self._compare = compare
         self._voters = voters
+        self._version = version
         self._equal_s = equal_s
 
     async def compact(self, record: ContextRecord, *, actor: str, timeout_s: float) -> Compacted:
@@ -161,7 +166,8 @@ class EpochCompaction:
     async def _rebuilt(self, document: ContextId) -> bytes:
         pieces: list[bytes] = []
         size_bytes = 0
-        async with contextlib.aclosing(self._documents.rebuilt(document)) as parts:
+        may_renumber = self._version() >= RENUMBERING_VERSION
+        async with contextlib.aclosing(self._documents.rebuilt(document, may_renumber=may_renumber)) as parts:
             async for part in parts:
                 size_bytes += len(part)
                 if size_bytes > BASE_BYTES:

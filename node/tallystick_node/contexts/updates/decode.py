@@ -43,7 +43,7 @@ class Kind(IntEnum):
 
 
 _SKIP: Final = 10
-_HAS_KEY: Final = 0x20
+HAS_KEY: Final = 0x20
 HAS_RIGHT_ORIGIN: Final = 0x40
 HAS_ORIGIN: Final = 0x80
 
@@ -207,7 +207,7 @@ class _Reader:
             parent, at = self._read_parent(at)
             if isinstance(parent, Id):
                 self._refer(writer, clock, parent)
-            if info & _HAS_KEY:
+            if info & HAS_KEY:
                 key, at = read_string(data, at)
         self._at = at
         length = self._read_content(info & 0x1F, writer, clock)

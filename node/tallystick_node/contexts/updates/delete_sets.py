@@ -7,7 +7,7 @@ touch. All functions return such sets, and none changes its arguments. The encod
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
 from tallystick_node.contexts.updates.lib0 import check_end, check_writer, malformed, read_number, write_number
@@ -72,7 +72,7 @@ def _minus_ranges(ranges: Ranges, known: Ranges) -> Iterator[tuple[int, int]]:
             yield start, end
 
 
-def contains(deletes: Deletes, writer: int, clock: int) -> bool:
+def contains(deletes: Mapping[int, Sequence[tuple[int, int]]], writer: int, clock: int) -> bool:
     """Whether an id is deleted."""
     ranges = deletes.get(writer, ())
     at = bisect.bisect_right(ranges, (clock, float("inf"))) - 1

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import bisect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from tallystick_node.contexts.updates import delete_sets as deletions
@@ -17,8 +17,8 @@ from tallystick_node.contexts.updates.positions import Parent, Position, in_orde
 
 from .decode import Kind, Struct, decode
 
-_UNSEEN: Final = (Kind.GC, Kind.DELETED, Kind.FORMAT)
-"""Kinds that readers do not see."""
+_EMPTY: Final = (Kind.GC, Kind.DELETED)
+"""Kinds without content."""
 
 
 class Item:
@@ -26,17 +26,17 @@ class Item:
 
     Attributes:
         place: its type and key; None: no position.
-        is_seen: readers see it: it is neither deleted nor the formatting of a text.
+        struct: the struct of which it is a part.
     """
 
     __slots__ = (
-        "clock", "is_seen", "kind", "left", "length", "origin", "place", "right", "right_origin", "writer",
+        "clock", "is_deleted", "kind", "left", "length", "origin", "place", "right", "right_origin", "struct", "writer",
     )  # fmt: skip
 
-    def __init__(self, struct: Struct, *, is_seen: bool) -> None:
+    def __init__(self, struct: Struct, *, is_deleted: bool) -> None:
         self.writer, self.clock, self.length, self.kind = struct.writer, struct.clock, struct.length, struct.kind
         self.origin, self.right_origin = struct.origin, struct.right_origin
-        self.is_seen = is_seen
+        self.struct, self.is_deleted = struct, is_deleted or struct.kind in _EMPTY
         self.place: Position | None = None
         self.left: Item | None = None
         self.right: Item | None = None
@@ -46,13 +46,23 @@ class Item:
         """Return the first id."""
         return Id(self.writer, self.clock)
 
+    @property
+    def last_id(self) -> Id:
+        """Return the last id."""
+        return Id(self.writer, self.clock + self.length - 1)
+
+    @property
+    def is_seen(self) -> bool:
+        """Whether readers see it: it is neither deleted nor the formatting of a text."""
+        return not self.is_deleted and self.kind is not Kind.FORMAT
+
     def cut(self, clock: int) -> Item:
         """Split the run at a clock; return the second part."""
         rest: Item = Item.__new__(Item)
         rest.writer, rest.clock, rest.kind = self.writer, clock, self.kind
         rest.length, self.length = self.clock + self.length - clock, clock - self.clock
         rest.origin, rest.right_origin = Id(self.writer, clock - 1), self.right_origin
-        rest.is_seen, rest.place = self.is_seen, self.place
+        rest.struct, rest.is_deleted, rest.place = self.struct, self.is_deleted, self.place
         rest.left, rest.right, self.right = self, self.right, rest
         if rest.right is not None:
             rest.right.left = rest
@@ -71,7 +81,23 @@ class Layout:
         for struct in in_order(update.structs, {}):
             # The last id: of several values of a key only the last counts, and in a sequence all ids share one state.
             is_gone = deletions.contains(update.deletes, struct.writer, struct.clock + struct.length - 1)
-            self._add(struct, Item(struct, is_seen=not is_gone and struct.kind not in _UNSEEN))
+            self.add(struct, is_deleted=is_gone)
+
+    def vector(self) -> dict[int, int]:
+        """Return the state vector."""
+        return {writer: items[-1].clock + items[-1].length for writer, items in self._items.items()}
+
+    def places(self) -> Iterable[Position]:
+        """Return the sequences and keys that have items, deleted ones too."""
+        return self._heads.keys()
+
+    def content(self, place: Position) -> list[Item]:
+        """Return the items of a sequence that are not deleted, formatting too, or the current value of a key."""
+        if place.key is None:
+            return [item for item in self._all(place) if not item.is_deleted]
+        value = self.of_key(place.parent, place.key)
+        last = None if value is None else self._beginning(value.last_id)
+        return [] if last is None else [last]
 
     def of_key(self, parent: Parent, key: str) -> Item | None:
         """Return the current value of a key, or None."""
@@ -82,17 +108,19 @@ class Layout:
 
     def sequence(self, parent: Parent) -> Iterator[Item]:
         """Yield the visible items of a list or text, in order."""
-        item = self._heads.get(Position(parent, None))
+        return (item for item in self._all(Position(parent, None)) if item.is_seen)
+
+    def _all(self, place: Position) -> Iterator[Item]:
+        item = self._heads.get(place)
         while item is not None:
-            if item.is_seen:
-                yield item
+            yield item
             item = item.right
 
     def neighbours(self, first: Id, last: Id) -> tuple[Id | None, Id | None]:
         """Return the ids before and after a run, deleted ones too; None at the ends of its sequence."""
         start, end = self._beginning(first), self._ending(last)
         left, right = start.left if start else None, end.right if end else None
-        return Id(left.writer, left.clock + left.length - 1) if left else None, right.id if right else None
+        return left.last_id if left else None, right.id if right else None
 
     def path(self, at: Id) -> list[str] | None:
         """Return the path of an id, starting with the name of its root; None if it has no position. Ids in texts and
@@ -123,7 +151,9 @@ class Layout:
 
     # Building the layout.
 
-    def _add(self, struct: Struct, item: Item) -> None:
+    def add(self, struct: Struct, *, is_deleted: bool = False) -> Item:
+        """Insert the next struct of a writer, whose dependencies are here, and return its item."""
+        item = Item(struct, is_deleted=is_deleted)
         left = None if struct.origin is None else self._ending(struct.origin)
         right = None if struct.right_origin is None else self._beginning(struct.right_origin)
         item.place = self._place(struct, left, right)
@@ -131,6 +161,7 @@ class Layout:
         self._items.setdefault(item.writer, []).append(item)
         if item.place is not None:
             self._insert(item, item.place, self._left_of(item, item.place, left, right))
+        return item
 
     def _place(self, struct: Struct, left: Item | None, right: Item | None) -> Position | None:
         if struct.kind is Kind.GC:

@@ -18,12 +18,13 @@ from typing import Final
 
 from tallystick_node.contexts.limits import LAST_WRITER
 from tallystick_node.contexts.updates import delete_sets as deletions
-from tallystick_node.contexts.updates.decode import HAS_ORIGIN, HAS_RIGHT_ORIGIN, Kind
+from tallystick_node.contexts.updates.decode import Kind
 from tallystick_node.contexts.updates.delete_sets import Deletes
+from tallystick_node.contexts.updates.encode import Content, encode_struct, encode_update
 from tallystick_node.contexts.updates.layout import Layout
-from tallystick_node.contexts.updates.lib0 import Id, write_number
+from tallystick_node.contexts.updates.lib0 import Id
 
-_REPLACEMENT: Final = "\ufffd".encode()
+_REPLACEMENT: Final = Content(Kind.STRING, 1, "\ufffd".encode())
 _BLOCK_IDS: Final = 2**28
 """Writer ids from which one edit gets its own."""
 
@@ -36,31 +37,19 @@ def replace_pairs(layout: Layout, halves: Collection[Id], deletes: Deletes, writ
         deletes: deletions of the document and of the update that splits the pairs. A deleted half shows no U+FFFD.
         writers: the writer ids of the document.
     """
-    structs = bytearray()
+    structs: list[bytes] = []
     replaced: list[Id] = []
     for second in sorted(halves):
         first = Id(second.writer, second.clock - 1)
         before, after = layout.neighbours(first, second)
-        structs += _insertion(before, first) + _insertion(second, after)
+        structs += encode_struct(_REPLACEMENT, before, first), encode_struct(_REPLACEMENT, second, after)
         replaced += first, second
-    writer = _writer_of(bytes(structs), writers)
+    writer = _writer_of(b"".join(structs), writers)
     unseen = [Id(writer, clock) for clock, half in enumerate(replaced) if deletions.contains(deletes, *half)]
     gone: dict[int, list[tuple[int, int]]] = {}
     for at in replaced + unseen:
         gone.setdefault(at.writer, []).append((at.clock, at.clock + 1))
-    update = bytearray()
-    for number in (1, len(replaced), writer, 0):  # one section: its structs, writer and first clock
-        write_number(update, number)
-    update += structs
-    deletions.write(update, {owner: deletions.normalize(ranges) for owner, ranges in gone.items()})
-    return bytes(update)
-
-
-def _insertion(left: Id | None, right: Id | None) -> bytearray:
-    struct = bytearray((Kind.STRING | (HAS_ORIGIN if left else 0) | (HAS_RIGHT_ORIGIN if right else 0),))
-    for number in (*(left or ()), *(right or ()), len(_REPLACEMENT)):
-        write_number(struct, number)
-    return struct + _REPLACEMENT
+    return encode_update(Id(writer, 0), structs, {owner: deletions.normalize(some) for owner, some in gone.items()})
 
 
 def _writer_of(structs: bytes, writers: Collection[int]) -> int:

@@ -16,6 +16,7 @@ from tallystick_node.contexts.documents.store import DocumentStore
 from tallystick_node.contexts.limits import FIRST_WRITER
 
 FIRST = FIRST_WRITER + 100
+FRESH = FIRST + 1000
 
 
 def guid_of(name: str) -> bytes:
@@ -155,3 +156,14 @@ class Asker:
     def compare(self, **request: Any) -> peer_pb2.CompareContextsReply:
         compare = peer_pb2.CompareContextsRequest(**request)
         return self.ask(worker_pb2.Request(ranges=worker_pb2.Ranges(compare=compare))).ranges
+
+
+def rebuild(asker: Asker, epoch: int = 1, *, may_renumber: bool = True) -> bytes:
+    """The base of the next epoch."""
+    request = worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=context_id(epoch=epoch), may_renumber=may_renumber))
+    return asker.rest(asker.ask(request).data)
+
+
+def start(asker: Asker, base: bytes, *, epoch: int = 2, writer: int = FRESH) -> worker_pb2.Done:
+    request = worker_pb2.StartEpoch(id=context_id(epoch=epoch), base=base, now_unix_ms=2000, writer=writer)
+    return asker.ask(worker_pb2.Request(start_epoch=request)).done

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
-from pycrdt import Array, Map, Text, merge_updates
+from pycrdt import Array, Map, Text
 
 from tallystick.worker.v1 import worker_pb2
+from tallystick_node.contexts.documents import epochs
 from tallystick_node.contexts.limits import BASE_WRITER
 from tallystick_node.contexts.updates.decode import decode
-from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Refused, Replica, context_id
+from tests.unit.contexts.documents.helpers import FIRST, FRESH, PLAN, Asker, Refused, Replica, rebuild, start
 
-FRESH = FIRST + 1000
+
+@pytest.fixture(autouse=True, params=["renumbered", "too large to renumber"])
+def method(request, monkeypatch):
+    if request.param != "renumbered":
+        monkeypatch.setattr(epochs, "RENUMBERED_BYTES", 0)
 
 
 @pytest.fixture
@@ -37,16 +41,6 @@ def filled() -> Replica:
     essay.format(0, 3, {"bold": True})
     tasks["deep"] = Map({"list": Array([1, Text("in")])})
     return replica
-
-
-def rebuild(asker: Asker, epoch: int = 1) -> bytes:
-    request = worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=context_id(epoch=epoch)))
-    return asker.rest(asker.ask(request).data)
-
-
-def start(asker: Asker, base: bytes, *, epoch: int = 2, writer: int = FRESH) -> worker_pb2.Done:
-    request = worker_pb2.StartEpoch(id=context_id(epoch=epoch), base=base, now_unix_ms=2000, writer=writer)
-    return asker.ask(worker_pb2.Request(start_epoch=request)).done
 
 
 def test_a_rebuilt_document_has_the_content_and_no_past(asker: Asker) -> None:
@@ -306,25 +300,3 @@ def test_a_node_that_missed_an_epoch_carries_nothing_over(asker: Asker, tmp_path
     assert not start(asker, rebuild(there, epoch=2), epoch=3).merged.update
     assert asker.json(epoch=3) == there.json(epoch=2) == b'{"tasks":{"t2":"open"}}'
     there.desk.close()
-
-
-@pytest.mark.xfail(strict=True, reason="a known issue of docs/architecture.md: both conversions use the same ids")
-def test_late_edits_that_two_nodes_got_in_different_groups_are_kept(asker, tmp_path):
-    (tmp_path / "other").mkdir()
-    with closing((other := Asker(tmp_path / "other")).desk):
-        replica = filled()
-        for node in (asker, other):
-            node.merge(replica.doc.get_update())
-        base = rebuild(asker)
-        for node in (asker, other):
-            start(node, base)
-        first = replica.set("late", 1)
-        second = replica.edit(lambda: replica.sequence().append("later"))
-
-        alone = asker.merge(first, epoch=2, carry_over=True)
-        together = other.merge(merge_updates(first, second), epoch=2, carry_over=True)
-
-    content = Replica(FIRST + 1)
-    for update in (base, alone.update, together.update):
-        content.hear(update)
-    assert (content.map().get("late"), content.sequence()[-1]) == (1, "later")

@@ -125,11 +125,13 @@ class OwnDocuments:
     """Those of the node that compacts."""
 
     parts: list[bytes] = field(default_factory=lambda: [b"ba", b"se"])
+    may_renumber: bool | None = None
 
     async def size_bytes(self, document: ContextId) -> int:
         return 1000 // document.epoch
 
-    async def rebuilt(self, _document: ContextId) -> AsyncGenerator[bytes, None]:
+    async def rebuilt(self, _document: ContextId, *, may_renumber: bool) -> AsyncGenerator[bytes, None]:
+        self.may_renumber = may_renumber
         for part in self.parts:
             yield part
 
@@ -147,11 +149,16 @@ def stage(count: int = 5) -> tuple[Decided, Voters, ReplicaVerification]:
 
 
 def compacting(
-    decided: Decided, voters: Voters, documents: OwnDocuments | None = None, equal_s: float = DEADLINE_S
+    decided: Decided, voters: Voters, documents: OwnDocuments | None = None, equal_s: float = DEADLINE_S, version=6
 ) -> EpochCompaction:
     """The node that compacts."""
     return EpochCompaction(
-        cast("ContextRegistry", decided), documents or OwnDocuments(), voters, lambda: frozenset(NODES), equal_s
+        cast("ContextRegistry", decided),
+        documents or OwnDocuments(),
+        voters,
+        lambda: frozenset(NODES),
+        lambda: version,
+        equal_s,
     )
 
 
@@ -311,3 +318,14 @@ async def test_a_seal_from_before_a_start_is_found() -> None:
     now_s = SEALED_S + 1
     await watch.undo_old()
     assert not decided.records[guid_of(4)].is_sealed
+
+
+@pytest.mark.parametrize(("version", "may_renumber"), [(5, False), (6, True)])
+async def test_a_base_is_renumbered_only_once_all_members_convert_for_it(version, may_renumber):
+    decided, voters, _ = stage()
+    documents = OwnDocuments()
+    compaction = compacting(decided, voters, documents, version=version)
+
+    await compaction.compact(decided.records[guid_of(1)], actor="x", timeout_s=DEADLINE_S)
+
+    assert documents.may_renumber is may_renumber
