@@ -96,8 +96,7 @@ class Layout:
         if place.key is None:
             return [item for item in self._all(place) if not item.is_deleted]
         value = self.of_key(place.parent, place.key)
-        last = None if value is None else self._beginning(value.last_id)
-        return [] if last is None else [last]
+        return [] if value is None else [value]
 
     def of_key(self, parent: Parent, key: str) -> Item | None:
         """Return the current value of a key, or None."""

@@ -86,8 +86,7 @@ class Renumbering:
         structs = [self._convert_struct(data, struct, start) for struct in in_order(update.structs, known)]
         first = Id(writer, start - self._sealed.get(writer, 0))
         deletes = defaultdict[int, list[tuple[int, int]]](list)
-        dropped = itertools.takewhile(lambda some: some[1] > start, reversed(self._dropped[writer]))
-        for owner, ranges in (*update.deletes.items(), (writer, dropped)):
+        for owner, ranges in update.deletes.items():
             for new, length in (found for some in ranges for found in self._new_ranges(owner, *some)):
                 deletes[new.writer].append((new.clock, new.clock + length))
         return encode_update(first, structs, {owner: deletions.normalize(some) for owner, some in deletes.items()})
@@ -102,8 +101,7 @@ class Renumbering:
         place = self._new_place(item.place) if item.place is not None else None
         is_replaced = place is not None and place.key is not None and any(self._neighbours(item, _RIGHT))
         if place is None or is_replaced:
-            dropped = self._dropped[writer]
-            dropped.append((dropped.pop()[0] if dropped and dropped[-1][1] == clock else clock, end))
+            self._dropped[writer].append((clock, end))
             return encode_struct(Content(Kind.GC, content.length), None, None)
         left = next(filter(None, (self._new_id(other.last_id) for other in self._neighbours(item, _LEFT))), None)
         right = next(filter(None, (self._new_id(other.id) for other in self._neighbours(item, _RIGHT))), None)

@@ -1,6 +1,7 @@
 """Nodes that convert the same late edits agree, however a client has grouped them, and lose none."""
 
 import json
+import operator
 import random
 from contextlib import ExitStack, closing
 
@@ -9,7 +10,9 @@ from pycrdt import Array, Map, Text, XmlElement, XmlFragment, XmlText, merge_upd
 
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import epochs, late_updates, seal
+from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.updates.renumbering import Renumbering
+from tallystick_node.storage.errors import DiskFullError
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Refused, Replica, rebuild, start
 
 
@@ -172,6 +175,81 @@ def test_late_insertions_keep_their_order_in_text_that_was_deleted_meanwhile(nod
         late(nodes[0], away.edit(lambda at=at, piece=piece: away.text().insert(at, piece)))
 
     assert json.loads(nodes[0].json(epoch=2))["essay"] == "<abc>"
+
+
+def test_a_conversion_does_not_depend_on_late_edits_of_other_writers(nodes):
+    one, other = Replica(), Replica(FIRST + 1)
+    other.hear(written := one.edit(lambda: one.sequence().extend(["<", ">"])))
+    compact(nodes, written)
+    late(nodes[0], other.edit(lambda: other.sequence().insert(1, "other")), writer=other.writer)
+    edit = one.edit(lambda: one.sequence().insert(1, "one"))
+
+    assert late(nodes[0], edit).update == late(nodes[1], edit).update
+
+
+def test_a_value_that_lost_to_a_concurrent_one_does_not_take_the_next_one_with_it(nodes):
+    away, online = Replica(), Replica(FIRST + 1)
+    sealed = [online.set("k", "wins"), online.edit(lambda: online.map().pop("k"))]
+    compact(nodes, *sealed)
+    late(nodes[0], away.set("k", Map({"a": 1})), away.edit(lambda: away.map()["k"].update({"b": 2})))
+    assert content(nodes[0].whole(epoch=2))[0] == {}
+    exchange(nodes)
+    digests = {node.describe(epoch=2).digest for node in nodes}
+    nodes[0].reopen()
+    assert digests == {nodes[0].describe(epoch=2).digest}
+    for update in sealed:
+        away.hear(update)
+
+    late(nodes[0], away.set("k", "next"))
+
+    assert content(nodes[0].whole(epoch=2))[0] == {"k": "next"}
+
+
+@pytest.mark.parametrize(("root", "first", "second"), [("essay", "é😀", "b😀"), ("notes", [{"a": 1}, "b"], [3, [4]])])
+def test_a_struct_whose_start_was_converted_is_continued(nodes, root, first, second):
+    replica = Replica()
+    compact(nodes, replica.set("early", 1))
+    target = replica.text() if root == "essay" else replica.sequence()
+    late(nodes[0], replica.edit(lambda: operator.iadd(target, first)))
+    target += second
+
+    late(nodes[0], replica.doc.get_update())
+
+    assert json.loads(nodes[0].json(epoch=2))[root] == first + second
+
+
+def test_new_ids_do_not_depend_on_how_a_document_is_split_into_structs():
+    replica = Replica()
+    edits = [replica.edit(lambda value=value: replica.sequence().append(value)) for value in "ab"]
+    split, joined = merge_updates(*edits), replica.doc.get_update()
+    assert split != joined
+
+    assert len({(each.digest, each.base()) for each in map(Renumbering, (split, joined))}) == 1
+
+
+def test_known_ids_that_come_again_with_other_content_are_not_passed_on(nodes):
+    honest, forger = Replica(), Replica()
+    base = compact(nodes, Replica(FIRST + 1).set("early", 1))
+    late(nodes[0], honest.set("k", "true"))
+    exchange(nodes)
+
+    assert b"forged" not in late(nodes[1], forger.set("k", "forged"), forger.set("next", 1)).update
+    assert content(base, nodes[1].whole(epoch=2))[0] == {"early": 1, "k": "true", "next": 1}
+
+
+def test_a_late_edit_that_found_the_disk_full_is_converted_again(nodes, monkeypatch):
+    def fail(_rows):
+        raise DiskFullError("full")
+
+    replica = Replica()
+    compact(nodes, replica.set("early", 1))
+    edit = replica.set("late", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(DocumentDatabase, "commit", fail)
+        with pytest.raises(Refused, match="DISK_FULL"):
+            late(nodes[0], edit)
+
+    assert late(nodes[0], edit).is_novel
 
 
 def test_late_edits_of_xml_are_converted(nodes):
