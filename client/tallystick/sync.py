@@ -554,6 +554,8 @@ class SyncClient:
     ) -> SyncIterator[Event]:
         """Yield committed events, each once and in order. If a node fails, the watch resumes at another one.
 
+        It also leaves a node that is cut off from the leader, within 8 seconds, if it can reach one that is not.
+
         Events of an agent come from all of its branches; each event names its branch. Under access rules, those of
         agents and contexts that this client may not read are left out.
 

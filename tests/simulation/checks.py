@@ -164,8 +164,7 @@ def _check_nodes(cluster: SimCluster) -> None:
 async def _operate(cluster: SimCluster, members: Sequence[MemberInfo]) -> None:
     """Do what the guide to operations asks for after removals.
 
-    Removed nodes that still run are stopped, since their watches get no events. A member whose settings name removed
-    nodes alone gets the present members.
+    Removed nodes that still run are stopped. A member whose settings name removed nodes alone gets the present members.
     """
     names = {member.node_id for member in members}
     cluster.kill(*(name for name, node in cluster.nodes.items() if name not in names and node.is_up))

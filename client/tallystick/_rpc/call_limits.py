@@ -1,4 +1,4 @@
-"""Limits of the stream that carries a client's calls to a node."""
+"""Limits of the streams between a client and a node: the one that carries its calls, and watches."""
 
 from __future__ import annotations
 
@@ -42,3 +42,7 @@ TOKEN_CHARS: Final = 7000
 
 TOKEN_FILE_S: Final = 1.0
 """Time after which a client that makes calls reads its token file again."""
+CUT_OFF_S: Final = 2.0
+"""Time without a leader after which a node's watches move to another one that has a leader. Checked every 5 s."""
+ASK_OTHERS_S: Final = 1.0
+"""Time for which such a watch waits for the answers of the other nodes."""

@@ -79,6 +79,11 @@ class Endpoints:
                 return endpoint
         return min(self._order, key=lambda endpoint: endpoint.backoff_until_s)
 
+    def move_to(self, endpoint: Endpoint) -> None:
+        """Send requests that any node can answer to an endpoint that has just answered."""
+        endpoint.succeeded()
+        self._turn = self._order.index(endpoint)
+
     def get(self, address: str) -> Endpoint | None:
         """Return the endpoint of an address, adding it if it is new. None: there are too many."""
         known = self._known.get(address)

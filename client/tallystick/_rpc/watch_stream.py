@@ -1,25 +1,29 @@
-"""Read a stream that a node sends until it fails."""
+"""Read a stream that a node sends until it fails, or until the node is cut off from a leader that others have."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 import grpc
 
-from tallystick._rpc.calls import AttemptError, Calls
+from tallystick._model.log import Consistency
+from tallystick._rpc.call_limits import ASK_OTHERS_S, CUT_OFF_S
+from tallystick._rpc.calls import Answer, AttemptError, Calls
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, failure_of
 from tallystick.errors import Unavailable
+from tallystick.v1 import state_pb2
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable
 
 RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
+ResponseT = TypeVar("ResponseT", bound=Answer)
 
 
 async def read_watch(
@@ -44,6 +48,30 @@ async def read_watch(
             if not isinstance(response, response_type):
                 raise AttemptError(Failure(Unavailable(f"{endpoint.address} ended the watch")))
             yield response
+            if _is_cut_off(response) and (other := await _find_node_with_leader(calls, endpoint)) is not None:
+                calls.endpoints.move_to(other)
+                raise AttemptError(Failure(Unavailable(f"{endpoint.address} has no contact with the leader")))
+
+
+def _is_cut_off(answer: Answer) -> bool:
+    return answer.header.age_ms >= CUT_OFF_S * 1000
+
+
+async def _find_node_with_leader(calls: Calls, current: Endpoint) -> Endpoint | None:
+    """Return another endpoint whose node has a leader. Without one, the current stream is as good as any."""
+    request = state_pb2.ListNamespacesRequest(options=calls.session.read_options(Consistency.LOCAL), limit=1)
+
+    async def has_leader(endpoint: Endpoint) -> bool:
+        try:
+            answer = await calls.once(
+                endpoint, lambda node: node.state.ListNamespaces, request, timeout_s=ASK_OTHERS_S, writes=False
+            )
+        except AttemptError:
+            return False
+        return not _is_cut_off(answer)
+
+    others = [endpoint for endpoint in calls.endpoints.all() if endpoint is not current]
+    return next(itertools.compress(others, await asyncio.gather(*map(has_leader, others))), None)
 
 
 @contextmanager

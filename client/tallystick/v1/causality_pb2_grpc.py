@@ -72,7 +72,7 @@ class CausalityServiceServicer(object):
 
     def WatchChanged(self, request, context):
         """Like Changed: responds immediately, and again after each change. To resume a broken stream, call it with the
-        positions last received.
+        positions last received. A node without a leader also sends responses without changes, for `header.age_ms`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

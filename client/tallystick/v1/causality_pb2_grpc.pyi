@@ -39,7 +39,7 @@ class CausalityServiceStub:
     """Returns the logs and contexts in `observed` that have changed since they were read."""
     WatchChanged: _grpc.UnaryStreamMultiCallable[_causality_pb2.WatchChangedRequest, _causality_pb2.ChangedResponse]
     """Like Changed: responds immediately, and again after each change. To resume a broken stream, call it with the
-    positions last received.
+    positions last received. A node without a leader also sends responses without changes, for `header.age_ms`.
     """
 
 @_typing.type_check_only
@@ -53,7 +53,7 @@ class CausalityServiceAsyncStub(CausalityServiceStub):
     """Returns the logs and contexts in `observed` that have changed since they were read."""
     WatchChanged: _aio.UnaryStreamMultiCallable[_causality_pb2.WatchChangedRequest, _causality_pb2.ChangedResponse]  # type: ignore[assignment]
     """Like Changed: responds immediately, and again after each change. To resume a broken stream, call it with the
-    positions last received.
+    positions last received. A node without a leader also sends responses without changes, for `header.age_ms`.
     """
 
 class CausalityServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -82,7 +82,7 @@ class CausalityServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_causality_pb2.ChangedResponse], _abc.AsyncIterator[_causality_pb2.ChangedResponse]]:
         """Like Changed: responds immediately, and again after each change. To resume a broken stream, call it with the
-        positions last received.
+        positions last received. A node without a leader also sends responses without changes, for `header.age_ms`.
         """
 
 def add_CausalityServiceServicer_to_server(servicer: CausalityServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1272,6 +1272,7 @@ class WatchResponse(_message.Message):
 
     EVENTS_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    HEADER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchEvent]:
         """Empty in a progress notification, which only advances the cursor."""
@@ -1280,15 +1281,20 @@ class WatchResponse(_message.Message):
     def cursor(self) -> _common_pb2.Revision:
         """Pass it as `after` to resume the watch."""
 
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader:
+        """Only in a progress notification. A large `age_ms` means that this node is cut off: another may have newer events."""
+
     def __init__(
         self,
         *,
         events: _abc.Iterable[Global___WatchEvent] | None = ...,
         cursor: _common_pb2.Revision | None = ...,
+        header: _common_pb2.ResponseHeader | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "events", b"events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "events", b"events", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,7 +43,7 @@ class CausalityServicer(causality_pb2_grpc.CausalityServiceServicer):
         self, request: causality_pb2.WatchChangedRequest, context: Context
     ) -> AsyncIterator[causality_pb2.ChangedResponse]:
         how = read_options(request.options, context)
-        watching = self._causality.watch_changed(request.namespace, request.observed, how)
+        watching = self._causality.watch_changed(request.namespace, request.observed, how, self._headers.is_cut_off)
         async with contextlib.aclosing(watching) as changes:
             async for each in changes:
                 yield changed(each, self._headers.make())

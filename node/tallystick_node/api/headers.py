@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from tallystick._rpc.call_limits import CUT_OFF_S
 from tallystick.v1 import common_pb2
 from tallystick_node.api import messages
 from tallystick_node.api.calls import Context, timeout_s
@@ -40,6 +41,10 @@ class Headers:
         self.history: Final = history
         self._node_id = node_id
         self._node_position = node_position
+
+    def is_cut_off(self) -> bool:
+        """Return whether this node has had no leader for so long that clients look for another node."""
+        return self._node_position().age_ms >= CUT_OFF_S * 1000
 
     def make(self) -> common_pb2.ResponseHeader:
         """Return the header of a response that is sent now."""

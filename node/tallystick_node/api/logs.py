@@ -263,7 +263,8 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
             watched, after, calls.timeout_s(context), partial(calls.permissions, context)
         ):
             events = watch_events.event_messages(batch.events, version)
-            yield state_pb2.WatchResponse(events=events, cursor=messages.revision(batch.cursor))
+            header = None if events else self._headers.make()
+            yield state_pb2.WatchResponse(events=events, cursor=messages.revision(batch.cursor), header=header)
 
     @calls.unary
     async def ListAgents(  # noqa: N802

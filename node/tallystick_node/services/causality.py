@@ -33,9 +33,21 @@ from tallystick_node.storage.state.causality import CausalityQueries, Found, Que
 
 
 class ChangeNotifier:
-    """Waits for changes of named agents and contexts of a namespace. Use it with `async with`."""
+    """Waits for changes of named agents and contexts of a namespace. Use it with `async with`.
 
-    def __init__(self, feed: Feed, namespace: str, agents: AbstractSet[str], contexts: AbstractSet[str]) -> None:
+    Args:
+        is_cut_off: while it returns True, the feed's progress reports end a wait too.
+    """
+
+    def __init__(
+        self,
+        feed: Feed,
+        namespace: str,
+        agents: AbstractSet[str],
+        contexts: AbstractSet[str],
+        is_cut_off: Callable[[], bool],
+    ) -> None:
+        self._is_cut_off = is_cut_off
         self._feed = feed
         self._namespace = namespace
         self._agents = agents
@@ -78,7 +90,7 @@ class ChangeNotifier:
         try:
             async with contextlib.aclosing(self._feed.watch(EventFilter(self._namespace))) as batches:
                 async for batch in batches:
-                    if any(self._counts(event) for event in batch.events):
+                    if any(map(self._counts, batch.events)) if batch.events else self._is_cut_off():
                         self.wake()
         finally:
             self.wake()
@@ -198,9 +210,11 @@ class CausalityService:
         return await self._changes(namespace, seen, observed.contexts, read_from)
 
     async def watch_changed(
-        self, namespace: str, observed: common_pb2.Observed, read_from: ReadOptions
+        self, namespace: str, observed: common_pb2.Observed, read_from: ReadOptions, is_cut_off: Callable[[], bool]
     ) -> AsyncGenerator[Changes, None]:
         """Yield the changes since the logs and contexts were read, first at once and then after each further change.
+
+        While `is_cut_off` returns True, it also yields without changes, so that the client can move to another node.
 
         Raises as `changed`, and:
 
@@ -213,7 +227,7 @@ class CausalityService:
         agents = {each.agent for each in seen}
         reported: dict[str, bytes] = {}
         await self._access.ready(read_from)
-        waking = ChangeNotifier(self._feed, namespace, agents, {each.name for each in observed.contexts})
+        waking = ChangeNotifier(self._feed, namespace, agents, {each.name for each in observed.contexts}, is_cut_off)
         with self._contexts.listen(namespace, observed.contexts, waking.wake):
             async with waking:
                 first = True
@@ -221,7 +235,7 @@ class CausalityService:
                     waking.clear()
                     changes = await self._changes(namespace, seen, observed.contexts, read_from)
                     news = _unreported_changes(changes, reported)
-                    if first or news.logs or news.contexts:
+                    if first or news.logs or news.contexts or is_cut_off():
                         yield news
                     first = False
                     await waking.wait()
