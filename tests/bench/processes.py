@@ -43,21 +43,29 @@ def rss_bytes(pid: int) -> int:
 
 
 class CpuMeter:
-    """The CPU time of this process, of the nodes and of all others since it was made."""
+    """The CPU time of this process, of the nodes and of all others since it was made.
 
-    def __init__(self, leader_pid: int, follower_pids: Collection[int]) -> None:
+    Args:
+        further_pids: processes of the cluster whose time is neither reported nor that of others.
+    """
+
+    def __init__(self, leader_pid: int, follower_pids: Collection[int], further_pids: Collection[int] = ()) -> None:
+        self._further_pids = tuple(further_pids)
         self._leader_pid, self._follower_pids = leader_pid, tuple(follower_pids)
         self._began_s = time.monotonic()
-        self._busy_before_s = busy_s()
+        self._busy_before_s = self._busy_s()
         self._before = self._read()
 
     def cost(self, operations: int) -> Cost:
         """Of each of so many operations."""
         used_s = [after - before for before, after in zip(self._before, self._read(), strict=True)]
-        others_s = max(0.0, busy_s() - self._busy_before_s - sum(used_s))
+        others_s = max(0.0, self._busy_s() - self._busy_before_s - sum(used_s))
         available_s = (time.monotonic() - self._began_s) * (os.cpu_count() or 1)
         client_us, leader_us, followers_us = (each_s * 1e6 / operations for each_s in used_s)
         return Cost(client_us, leader_us, followers_us, others_s / available_s)
+
+    def _busy_s(self) -> float:
+        return busy_s() - sum(map(cpu_s, self._further_pids))
 
     def _read(self) -> tuple[float, float, float]:
         return time.process_time(), cpu_s(self._leader_pid), sum(cpu_s(pid) for pid in self._follower_pids)

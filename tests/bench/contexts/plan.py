@@ -83,4 +83,6 @@ class Bench:
 
     def cpu(self) -> CpuMeter:
         """CPU time of the node and of its worker, from now on."""
-        return CpuMeter(self.cluster.nodes[self.node].pid, [self.worker_pid(self.node)])
+        peers = [node.pid for name, node in self.cluster.nodes.items() if name != self.node]
+        further = [each for pid in peers for each in (pid, *children(pid))]
+        return CpuMeter(self.cluster.nodes[self.node].pid, [self.worker_pid(self.node)], further)
