@@ -98,7 +98,14 @@ class Converter(Generic[SourceT, TargetT]):
             names[f"_to_{name}"] = function._function if isinstance(function, Converter) else function  # noqa: SLF001 - saves a call
             code[name] = self._expression(name, path, has_function=function is not None)
         parameters = ", ".join(["_source", *(["*", *self.given] if self.given else [])])
-        exec(f"def convert({parameters}): return _target({self._arguments(code)})", names)  # noqa: S102
+        if _has_only_slots(self.target, code):
+            # The constructor of a frozen class takes three times as long.
+            names |= {f"_set_{name}": getattr(self.target, name).__set__ for name in code} | {"_new": object.__new__}
+            sets = "".join(f"_set_{name}(_made, {value}); " for name, value in code.items())
+            body = f"_made = _new(_target); {sets}return _made"
+        else:
+            body = f"return _target({self._arguments(code)})"
+        exec(f"def convert({parameters}): {body}", names)  # noqa: S102
         convert: Callable[..., TargetT] = names["convert"]
         return convert
 
@@ -108,7 +115,8 @@ class Converter(Generic[SourceT, TargetT]):
         kind, target_kind = types_of(self.source).get(path, ""), types_of(self.target)[name]
         from_message = issubclass(self.source, Message)
         if kind.startswith(REPEATED) and target_kind.startswith(REPEATED) and (has_function or from_message):
-            return f"tuple(map(_to_{name}, {value}))" if has_function else f"tuple({value})"
+            items = f"map(_to_{name}, _items)" if has_function else "_items"
+            return f"tuple({items}) if (_items := {value}) else ()"
         text = f"_to_{name}({value})" if has_function else value
         if not kind.endswith(OPTIONAL):
             return text
@@ -125,6 +133,12 @@ class Converter(Generic[SourceT, TargetT]):
             if name in code:
                 arguments.append(code[name] if by_position else f"{name}={code[name]}")
         return ", ".join(arguments)
+
+
+def _has_only_slots(target: type, names: Collection[str]) -> bool:
+    """Return whether an object of a class is complete once these slots are set."""
+    is_plain = dataclasses.is_dataclass(target) and not hasattr(target, "__post_init__")
+    return is_plain and set(getattr(target, "__slots__", ())) == set(names) == set(types_of(target))
 
 
 def types_of(owner: type) -> Mapping[str, str]:

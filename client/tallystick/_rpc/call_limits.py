@@ -46,3 +46,5 @@ CUT_OFF_S: Final = 2.0
 """Time without a leader after which a node's watches move to another one that has a leader. Checked every 5 s."""
 ASK_OTHERS_S: Final = 1.0
 """Time for which such a watch waits for the answers of the other nodes."""
+REFERENCES_KEPT: Final = 1024
+"""Names of agents that a client process keeps in the form in which calls carry them."""

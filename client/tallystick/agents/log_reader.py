@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Awaitable, Iterable
 from datetime import datetime
+from functools import lru_cache
 from typing import Final
 
 from tallystick._model import convert
@@ -12,6 +13,7 @@ from tallystick._model.causality import Observed
 from tallystick._model.json import ObjectLike, check_text, encode, to_unix_ms
 from tallystick._model.log import MAIN, Checkpoint, Consistency, DecidedMutation, Snapshot, StateDigest
 from tallystick._model.owned_names import owner_of
+from tallystick._rpc.call_limits import REFERENCES_KEPT
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.paged_read import PagedRead
 from tallystick.agents.checkpoint_search import CheckpointSearch, conditions
@@ -27,18 +29,28 @@ PAGE: Final = 500
 DEFAULT_TAIL: Final = 100
 
 
+def _reference(namespace: str, name: str, branch: str) -> tuple[common_pb2.AgentRef, str, str]:
+    """Return the message that names a log, with the agent and the branch in it."""
+    check_text(namespace=namespace, agent=name, branch=branch)
+    ref = common_pb2.AgentRef(
+        namespace=namespace, agent=name, branch=branch if branch != MAIN else "", owner=owner_of(name)
+    )
+    return ref, ref.agent, ref.branch or MAIN
+
+
+_shared_reference = lru_cache(maxsize=REFERENCES_KEPT)(_reference)
+"""For programs that make an `Agent` for each call. Nothing may change these messages."""
+
+
 class LogReader:
     """One branch of an agent, with methods to read it. Holds no connection."""
 
     def __init__(
         self, calls: Calls, *, namespace: str, name: str, consistency: Consistency, branch: str = MAIN
     ) -> None:
-        check_text(namespace=namespace, agent=name, branch=branch)
         self._calls = calls
-        self._ref = common_pb2.AgentRef(
-            namespace=namespace, agent=name, branch=branch if branch != MAIN else "", owner=owner_of(name)
-        )
-        self._name, self._branch = self._ref.agent, self._ref.branch or MAIN
+        make = _shared_reference if type(name) is str else _reference  # equal names may have different owners
+        self._ref, self._name, self._branch = make(namespace, name, branch)
         self._consistency = consistency
         self._seen_state = b"{}"
         """The state that was last read at the end of the log, as JSON text."""
@@ -116,7 +128,7 @@ class LogReader:
         self._track_read(snapshot.seq, snapshot.hash, is_head=is_head)
         if snapshot.tail:
             self._track_read(snapshot.tail[-1].seq, snapshot.tail[-1].hash)
-        self._calls.versions.mark_raw_read((self.name, self.branch))
+        self._calls.versions.mark_raw_read((self._name, self._branch))
         return snapshot
 
     def states(
@@ -392,7 +404,7 @@ class LogReader:
         return PagedRead(self._calls, consistency or self._consistency, timeout_s)
 
     def _track_read(self, seq: int, hash_: bytes, *, is_head: bool = False) -> None:
-        self._calls.observing.record_read(self.name, self.branch, seq, hash_, is_head=is_head)
+        self._calls.observing.record_read(self._name, self._branch, seq, hash_, is_head=is_head)
 
     async def _empty(self, consistency: Consistency, timeout_s: float | None) -> Snapshot | None:
         """Return an empty snapshot with a revision to watch from, or None if the agent exists now."""

@@ -8,6 +8,7 @@ import re
 from dataclasses import dataclass
 from typing import get_args
 
+import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
@@ -101,6 +102,29 @@ def test_a_forgotten_field_is_found():
         "omits wrong, which is in neither class",
         "copies actor, str, to tail, int",
     ]
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    seq: int
+
+    def __post_init__(self):
+        if not self.seq:
+            raise ValueError("no seq")
+
+
+@dataclass(frozen=True, slots=True)
+class Named:
+    seq: int
+    name: str = "default"
+
+
+def test_checks_and_defaults_of_a_class_with_slots_apply():
+    checked, named = Fields()(CheckpointInfo, Checked), Fields()(CheckpointInfo, Named, omit=("name",))
+    del CONVERTERS[-2:]
+    assert named(CheckpointInfo(seq=3, name="given")) == Named(3, "default")
+    with pytest.raises(ValueError, match="no seq"):
+        checked(CheckpointInfo())
 
 
 def test_a_field_that_is_absent_is_none():
