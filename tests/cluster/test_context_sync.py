@@ -10,12 +10,15 @@ from pathlib import Path
 import grpc
 import pytest
 import pytest_asyncio
+from pycrdt import merge_updates
 
 from tallystick import Reason
 from tallystick.v1 import context_pb2
+from tallystick_node.contexts.services.epoch_compaction import RENUMBERING_VERSION
 from tests.cluster.harness import Cluster
 from tests.cluster.harness_contexts import LOCAL, QUORUM, WAIT_S, calling, kill_worker, worker_pid
 from tests.cluster.harness_grpc import refusal
+from tests.cluster.harness_wait import eventually
 
 KILLER = bytes.fromhex("0103080001010161ffffffff0f08010161017e08010161017e00")
 """26 bytes that end a process which applies them."""
@@ -181,6 +184,27 @@ async def test_a_compacted_context_moves_its_streams_and_carries_late_edits_over
             await anew.until("part")
             assert anew.replica.content() == {"k": 49, "late": 1}
             assert anew.opened.info.epoch == 2
+
+
+async def test_late_edits_that_are_sent_again_in_a_larger_group_to_another_node_are_kept(tmp_path):
+    async def is_upgraded():
+        return all(status.cluster_version >= RENUMBERING_VERSION for status in await cluster.statuses())
+
+    async with Cluster(tmp_path, flags=["--contexts"]) as cluster, contextlib.AsyncExitStack() as stack:
+        for node_id in cluster.node_ids:
+            await worker_pid(cluster, node_id)
+        await eventually(is_upgraded, within_s=WAIT_S, what="the newest cluster version")
+        here, there = [await stack.enter_async_context(calling(cluster, node_id)) for node_id in "ab"]
+        async with here.stream() as stream:
+            await stream.until_acked(stream.send(stream.replica.set("k", 0)), QUORUM)
+            writer, first, second = stream.replica.writer, stream.replica.set("z", 1), stream.replica.set("a", 2)
+            await here.stub.CompactContext(context_pb2.CompactContextRequest(context=here.context), timeout=WAIT_S)
+            await stream.until("moved")
+            await stream.until_acked(stream.send(first, epoch=1), QUORUM)
+        async with there.stream() as again:
+            acked = await again.until_acked(again.send(merge_updates(first, second), writer, epoch=1), QUORUM)
+
+        assert await here.content(after=acked.cursor) == {"k": 0, "z": 1, "a": 2}
 
 
 async def test_an_edit_reaches_the_other_nodes_and_a_majority(tmp_path: Path) -> None:
