@@ -32,6 +32,7 @@ from tallystick.v1 import cluster_pb2, state_pb2
 from tallystick_node.cli import main
 from tallystick_node.cli import status as status_command
 from tallystick_node.cli.status import view
+from tallystick_node.consensus.members import NEWEST_VERSION
 from tests.unit.client.fake_nodes import DEADLINE_S, History, Node, abort
 
 if TYPE_CHECKING:
@@ -182,9 +183,9 @@ def test_status_in_80_columns_has_every_value_in_one_piece() -> None:
 
 def test_status_shows_the_version_that_the_cluster_uses() -> None:
     for versions, shown in (
-        ((5, 5), "peer version 1.5"),
-        ((2, 2), "peer version 1.2; changes to 1.5 once every member "),
-        ((2, 0), "peer version 1.1; changes to 1.5 once every member "),
+        ((NEWEST_VERSION, NEWEST_VERSION), f"peer version 1.{NEWEST_VERSION}"),
+        ((2, 2), f"peer version 1.2; changes to 1.{NEWEST_VERSION} once every member "),
+        ((2, 0), f"peer version 1.1; changes to 1.{NEWEST_VERSION} once every member "),
     ):
         found = [
             node_status(cluster_pb2.StatusResponse(node_id=node_id, cluster_version=version))

@@ -14,7 +14,7 @@ from google.rpc.status_pb2 import Status
 from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus, RaftMessage
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import CHANNEL_OPTIONS, PeerCredentials, name_override, peer_credentials
-from tallystick_node.peers.identity import PeerIdentity
+from tallystick_node.peers.identity import PEER_VERSION, PeerIdentity
 from tallystick_node.peers.incoming_tcp import IncomingTCP
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.refusals import DETAILS_KEY, PeerRefusedError
@@ -90,7 +90,7 @@ async def dialled(b: Incoming) -> AsyncIterator[grpc.aio.Channel]:
         ({"cluster_id": "other"}, Refusal.OTHER_CLUSTER, f"This node belongs to cluster {CLUSTER_ID}, not to other."),
         ({"node_id": "z"}, Refusal.UNKNOWN_NODE, "Node z is not a member of the cluster of b."),
         ({"node_id": "b"}, Refusal.OWN_NODE_ID, "This node is itself b"),
-        ({"peer_version": "2.0"}, Refusal.OTHER_VERSION, "Node a speaks peer version 2.0, this node 1.5"),
+        ({"peer_version": "2.0"}, Refusal.OTHER_VERSION, f"Node a speaks peer version 2.0, this node {PEER_VERSION}"),
         ({"incarnation": "x"}, Refusal.BAD_METADATA, "tallystick-incarnation is not a number"),
         ({"incarnation": "-1"}, Refusal.BAD_METADATA, "tallystick-incarnation is not a number"),
         ({"node_id": ""}, Refusal.BAD_METADATA, "tallystick-node-id is missing"),
