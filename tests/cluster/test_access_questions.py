@@ -277,7 +277,6 @@ async def test_the_audit_log_names_the_question_not_its_agent(tmp_path):
             await leave_open(admin, "ann")
 
         async def appended():
-            return [line["names"] for line in lines(tmp_path / "a" / "audit") if line.get("call") == "Append"]
+            return [line["names"] for line in lines(tmp_path / "a" / "audit") if line.get("call") == "Append"] or None
 
-        await eventually(appended, within_s=30, what="the line is written")
-        assert await appended() == [[question_log("ann", "q")]]
+        assert await eventually(appended, within_s=30, what="the line is written") == [[question_log("ann", "q")]]
