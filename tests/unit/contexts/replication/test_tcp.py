@@ -181,6 +181,10 @@ async def test_acknowledgements_return_over_tcp_only_on_request_and_other_replie
         reply = await raw.call.read()
         assert (len(reply.acks), len(reply.behind)) == (0, 1)
         assert raw.frames.empty()
+        replies = b.exchange._servicer._streams.of("a").replies
+        replies.ack(DOCUMENT, 2)
+        replies.behind(DOCUMENT, b"both are due at once")
+        assert [each.state_vector for each in (await raw.call.read()).behind] == [b"both are due at once"]
 
 
 @pytest.mark.parametrize("wrong", ["bad frame", "both ways", "superseded", "removed"])
