@@ -12,8 +12,8 @@ from tests.guards.guard import Guard, replaced
 from tests.simulation.script import Step
 from tests.simulation.seed import Plan, SeedFailed, run_seed
 
-_LOSSES = ("lost", "node", "witness", "linearizability", "sessions", "ExceptionGroup")
-"""The last: a client is told that a revision that it has seen is not of the cluster's history."""
+_LOSSES = ("lost", "log", "node", "witness", "linearizability", "sessions", "ExceptionGroup")
+"""`log`: a committed entry was replaced. The last: a client hears that a revision it saw is of another history."""
 
 
 def _returning(how: str) -> Callable[[int], str | None]:
@@ -33,7 +33,8 @@ def _returning(how: str) -> Callable[[int], str | None]:
             Step(at_s + 7.2, "start", (absent, lost)),
             Step(at_s + 11.0, "start", (present,)),
         ]
-        outcome = run_seed(Plan(seed, seconds=at_s + 12.0), script)
+        # With `kinds`, changes of members aren't counted: the last checks replace the member that lost its disk.
+        outcome = run_seed(Plan(seed, seconds=at_s + 12.0, kinds=()), script)
         return f"{outcome.kind}: {outcome.text}" if isinstance(outcome, SeedFailed) else None
 
     return run
