@@ -149,7 +149,7 @@ class Epochs:
 
 
 def _renumber(source: Crdt) -> tuple[Crdt, bytes] | None:
-    """Return the content under new ids, and their digest; None if the document is too large."""
+    """Return the content under new ids, and their digest; None if the document is too large, or reads differently."""
     state = source.encode()
     if len(state) > RENUMBERED_BYTES:
         return None

@@ -26,9 +26,9 @@ from tallystick_node.contexts.documents.replay import replay
 from tallystick_node.contexts.documents.seal import sealed_of
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import CARRIED_UPDATES, CONVERTER_IDLE_S
-from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.contexts.updates.decode import decode
+from tallystick_node.contexts.updates.delete_sets import Deletes
 from tallystick_node.contexts.updates.renumbering import Renumbering
 from tallystick_node.contexts.updates.validation import UpdateSender, ValidatedUpdate, validate_update
 
@@ -52,8 +52,8 @@ class _Renumbered:
         for update, _ in carried:
             self._renumbering.convert(update, decode(update, with_structs=True), writer)
 
-    def vector(self, writer: int) -> dict[int, int]:
-        return self._renumbering.vector_for(writer)
+    def known(self, writer: int) -> tuple[dict[int, int], Deletes | None]:
+        return self._renumbering.vector_for(writer), None  # converting a deletion again does no harm
 
     def convert(self, writer: int, update: bytes, admitted: ValidatedUpdate) -> _Converted:
         return _Converted(self._renumbering.convert(update, admitted.update, writer), bool(admitted.written))
@@ -72,11 +72,11 @@ class _Replayed:
             self._old.apply_all((old_update,))
             self._mirror.apply_all((new_update,))
 
-    def vector(self, _writer: int) -> dict[int, int]:
-        return self._old.vector()
+    def known(self, _writer: int) -> tuple[dict[int, int], Deletes | None]:
+        return self._old.vector(), self._old.deletes()
 
     def convert(self, _writer: int, update: bytes, admitted: ValidatedUpdate) -> _Converted:
-        if not admitted.written and not deletions.subtract(admitted.update.deletes, self._old.deletes()):
+        if not admitted.is_novel:
             return _Converted(_NO_UPDATE, is_needed=False)
         try:
             return _Converted(replay(self._old, self._mirror, (update,)), is_needed=True)
@@ -135,9 +135,15 @@ class LateUpdates:
         writer = edit.writer
         self._last = converter = self._converter(loaded, writer)
         self._used_s = self._clock()
-        known = converter.method.vector(writer)
+        known, known_deletes = converter.method.known(writer)
         admitted = validate_update(
-            update, known, origin=UpdateSender.CLIENT, writer=writer, with_structs=True, takes_subdocuments=False
+            update,
+            known,
+            origin=UpdateSender.CLIENT,
+            writer=writer,
+            known_deletes=known_deletes,
+            with_structs=True,
+            takes_subdocuments=False,
         )
         if admitted.lacks:
             return worker_pb2.Merged(number=loaded.row.number, lacks_state_vector=state_vectors.encode(known))
