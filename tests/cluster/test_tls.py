@@ -19,6 +19,7 @@ import pytest_asyncio
 import tallystick
 from tallystick import TLS, Consistency, Unavailable, ops
 from tallystick._pem import read_pem
+from tallystick.peer.v1 import peer_pb2
 from tallystick.testing.ports import FreeAddresses
 from tallystick_node.peers.identity import PEER_VERSION
 from tests.cluster.harness import Cluster, client_tls
@@ -138,22 +139,23 @@ async def test_nobody_but_a_node_speaks_to_a_node(cluster: Cluster, certs: Path,
     before = await cluster.wait_equal()
     denied = (grpc.StatusCode.PERMISSION_DENIED, "DENIED")
     unreached = (grpc.StatusCode.UNAVAILABLE, "")
-    for credentials, expected in (
+    metadata = (
+        ("tallystick-cluster-id", "test"),
+        ("tallystick-node-id", leader),
+        ("tallystick-incarnation", "1000"),
+        ("tallystick-peer-version", PEER_VERSION),
+    )
+    strangers = (
         (_credentials(certs, certs, "client-ann"), denied),
         (_credentials(certs, certs, f"node-{third}"), denied),  # a node's, but not that node's
         (_credentials(certs, foreign_certs, f"node-{leader}"), unreached),
         (grpc.ssl_channel_credentials((certs / "ca.pem").read_bytes()), unreached),
         (None, unreached),
-    ):
+    )
+    for credentials, expected in strangers:
         async with raw_channel(cluster.nodes[other].plan.peer_address, credentials) as channel:
             link: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(LINK, None, None)
-            metadata = (
-                ("tallystick-cluster-id", "test"),
-                ("tallystick-node-id", leader),
-                ("tallystick-incarnation", "1000"),
-                ("tallystick-peer-version", PEER_VERSION),
-            )
-            # Nothing is written: gRPC reports a write that meets the refusal as INTERNAL.
+            # Nothing is written yet: gRPC reports a write that meets the refusal as INTERNAL.
             call = link(metadata=metadata, timeout=DEADLINE_S)
             assert await refusal(anext(aiter(call))) == expected
             if expected == denied:
@@ -165,6 +167,13 @@ async def test_nobody_but_a_node_speaks_to_a_node(cluster: Cluster, certs: Path,
     ]
     assert [line["refusal"] for line in refused] == ["wrong_certificate", "unknown_method"]
     assert all(line["address"].startswith("127.0.0.1:") for line in refused)
+    forged = peer_pb2.Frame(
+        messages=[peer_pb2.RaftMessage(term=10**6, append_entries=peer_pb2.AppendEntries(commit_index=10**6))]
+    ).SerializeToString()
+    for credentials, expected in strangers:
+        async with raw_channel(cluster.nodes[other].plan.peer_address, credentials) as channel:
+            call = channel.stream_stream(LINK, None, None)(iter([forged]), metadata=metadata, timeout=DEADLINE_S)
+            assert await refusal(anext(aiter(call))) in (expected, (grpc.StatusCode.INTERNAL, ""))
     after = await cluster.wait_equal()
     assert (after.term, after.leader_id, after.state_digest) == (before.term, before.leader_id, before.state_digest)
 
