@@ -50,3 +50,12 @@ async def known_everywhere(cluster: Cluster, node_ids: Collection[str], *, learn
         )
 
     await eventually(look, within_s=CHANGE_S, what=f"all know the members {', '.join(node_ids)}")
+
+
+async def wait_version(cluster: Cluster, version: int, within_s: float = CHANGE_S) -> None:
+    """Wait until all nodes use at least this peer version."""
+
+    async def is_upgraded() -> bool:
+        return all(status.cluster_version >= version for status in await cluster.statuses())
+
+    await eventually(is_upgraded, within_s=within_s, what=f"peer version {version}")

@@ -13,7 +13,7 @@ from tallystick import Client, connect, ops
 from tests.cluster.harness import Cluster
 from tests.cluster.harness_backup import tallystick
 from tests.cluster.harness_load import progress, writing
-from tests.cluster.harness_members import CHANGE_S
+from tests.cluster.harness_members import CHANGE_S, wait_version
 from tests.cluster.harness_wait import eventually
 
 REMOVED_BYTES = 4_000_000
@@ -26,17 +26,10 @@ async def leave_free_pages(client: Client) -> None:
     await client.agent("gone").delete()
 
 
-async def wait_upgraded(cluster: Cluster) -> None:
-    async def is_upgraded() -> bool:
-        return all(status.cluster_version >= 2 for status in await cluster.statuses())
-
-    await eventually(is_upgraded, within_s=CHANGE_S, what="the newest cluster version")
-
-
 async def test_all_nodes_shrink_while_clients_write(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.connect(timeout_s=CHANGE_S) as client:
         await leave_free_pages(client)
-        await wait_upgraded(cluster)
+        await wait_version(cluster, 2)
         async with client.context("plan") as plan:
             plan.map("m")["before"] = 1
             await plan.flush()
@@ -64,7 +57,7 @@ async def test_all_nodes_shrink_while_clients_write(tmp_path: Path) -> None:
 
 async def test_no_node_stops_while_a_voter_is_down(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect() as client:
-        await wait_upgraded(cluster)
+        await wait_version(cluster, 2)
         cluster.kill("c")
 
         async def is_missed() -> bool:
@@ -91,7 +84,7 @@ async def test_no_node_stops_while_a_voter_is_down(tmp_path: Path) -> None:
 async def test_a_node_that_cannot_compact_says_why_and_serves_again(tmp_path: Path) -> None:
     async with Cluster(tmp_path, node_ids=["a"], contexts=False) as cluster, cluster.connect() as client:
         await client.agent("kept").append(ops.set("/n", 1))
-        await wait_upgraded(cluster)
+        await wait_version(cluster, 2)
         with closing(sqlite3.connect(tmp_path / "a" / "state.db")) as shell:
             shell.execute("SELECT count(*) FROM sqlite_schema").fetchall()
             refused = await tallystick("compact-files", "-e", cluster.endpoint("a"), check=False)

@@ -18,7 +18,7 @@ from tallystick_node.contexts.services.epoch_compaction import RENUMBERING_VERSI
 from tests.cluster.harness import Cluster
 from tests.cluster.harness_contexts import LOCAL, QUORUM, WAIT_S, calling, kill_worker, worker_pid
 from tests.cluster.harness_grpc import refusal
-from tests.cluster.harness_wait import eventually
+from tests.cluster.harness_members import wait_version
 
 KILLER = bytes.fromhex("0103080001010161ffffffff0f08010161017e08010161017e00")
 """26 bytes that end a process which applies them."""
@@ -187,13 +187,10 @@ async def test_a_compacted_context_moves_its_streams_and_carries_late_edits_over
 
 
 async def test_late_edits_that_are_sent_again_in_a_larger_group_to_another_node_are_kept(tmp_path):
-    async def is_upgraded():
-        return all(status.cluster_version >= RENUMBERING_VERSION for status in await cluster.statuses())
-
     async with Cluster(tmp_path, flags=["--contexts"]) as cluster, contextlib.AsyncExitStack() as stack:
         for node_id in cluster.node_ids:
             await worker_pid(cluster, node_id)
-        await eventually(is_upgraded, within_s=WAIT_S, what="the newest cluster version")
+        await wait_version(cluster, RENUMBERING_VERSION, WAIT_S)
         here, there = [await stack.enter_async_context(calling(cluster, node_id)) for node_id in "ab"]
         async with here.stream() as stream:
             await stream.until_acked(stream.send(stream.replica.set("k", 0)), QUORUM)

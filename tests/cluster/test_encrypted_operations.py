@@ -14,12 +14,11 @@ from tallystick import NotFound, RetentionPolicy, TallystickError, ops
 from tallystick_node.storage.encryption.folder_files import key_ids_of_files
 from tests.cluster.harness_backup import restore_words
 from tests.cluster.harness_encryption import make_keys, set_keys
-from tests.cluster.harness_members import CHANGE_S
+from tests.cluster.harness_members import CHANGE_S, wait_version
 from tests.cluster.harness_planted import contains, files_with, new_secret
 from tests.cluster.harness_snapshots import at_once
 from tests.cluster.harness_wait import eventually
 from tests.cluster.test_encrypted_backups import cli
-from tests.cluster.test_erase import wait_upgraded
 from tests.key_services import vault  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - fixtures
@@ -89,7 +88,7 @@ async def test_nodes_that_were_replaced_or_joined_by_themselves_are_encrypted_an
     async with cluster, cluster.connect(timeout_s=CHANGE_S) as client:
         for name in ("first", "second", "kept"):
             await client.agent(name).append(ops.set("/note", secret))
-        await wait_upgraded(cluster)
+        await wait_version(cluster, 4)
         assert (await client.agent("first").erase()).is_complete
         await cluster.stop("c")
         shutil.rmtree(tmp_path / "c")

@@ -12,20 +12,12 @@ from tests.cluster.harness import Cluster
 from tests.cluster.harness_encryption import run
 from tests.cluster.harness_erase import KINDS, plant
 from tests.cluster.harness_load import progress, writing
-from tests.cluster.harness_members import CHANGE_S
+from tests.cluster.harness_members import CHANGE_S, wait_version
 from tests.cluster.harness_planted import files_with, new_secret
-from tests.cluster.harness_wait import eventually
 
 
 async def erase(*words):
     return await asyncio.to_thread(run, "agent", "erase", *words)
-
-
-async def wait_upgraded(cluster):
-    async def is_upgraded():
-        return all(status.cluster_version >= 4 for status in await cluster.statuses())
-
-    await eventually(is_upgraded, within_s=CHANGE_S, what="the newest cluster version")
 
 
 async def check_writes(cluster, writer):
@@ -41,7 +33,7 @@ async def test_no_file_has_an_agent_that_was_erased_under_load(tmp_path):
         words = ["person", "-e", cluster.endpoint("a"), "--namespace=demo", "--timeout=60"]
         async with writing([client]) as (writer,):
             await plant(client, "person", secret)
-            await wait_upgraded(cluster)
+            await wait_version(cluster, 4)
             assert [kind for kind in KINDS if not files_with(f"{secret}:{kind}", tmp_path)] == []
             unconfirmed = await erase(*words)
             assert (unconfirmed.returncode, "--yes" in unconfirmed.stderr) == (2, True)
@@ -67,7 +59,7 @@ async def test_an_encrypted_cluster_rewrites_its_files_under_load(tmp_path, keys
     async with keys.cluster(tmp_path) as cluster, cluster.connect(timeout_s=CHANGE_S) as client:
         async with writing([client]) as (writer,):
             await plant(client, "person", new_secret())
-            await wait_upgraded(cluster)
+            await wait_version(cluster, 4)
             before = files()
             assert (await client.agent("person").erase()).is_complete
             assert len(before) == 6 and not before & files()
