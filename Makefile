@@ -48,13 +48,13 @@ test-image: setup   ## builds the container image and runs a node in it; needs r
 test-wheel: setup   ## a new environment with the wheel alone runs the program of the README, also after kill -9
 	$(BIN)/python -m tests.installed_wheel
 
-SIM := $(BIN)/python -m tests.simulation
+SIM := $(BIN)/python -m tests.seeds
 NODES ?= 3,5
 sim: setup   ## whole clusters under virtual time and faults: 100 seeds of three nodes, 100 of five; or SEEDS=a..b, NODES=3,5
 	$(if $(SEEDS),$(SIM) $(SEEDS) --nodes $(NODES),$(SIM) 0..100 --nodes 3 && $(SIM) 100..200 --nodes 5)
 
 guards: setup   ## removes each guard of a promise: the simulation must fail within 100 seeds; or NAMES=..., SEEDS=a..b
-	$(BIN)/python -m tests.guards $(NAMES) $(if $(SEEDS),--seeds $(SEEDS))
+	$(BIN)/python -m tests.mutants $(NAMES) $(if $(SEEDS),--seeds $(SEEDS))
 
 lint: setup   ## style, types, import contracts, plain words, generated code
 	$(BIN)/ruff check .

@@ -9,7 +9,7 @@ from typing import Final
 from tests.bench.bench import Bench, mutation
 from tests.bench.figures import Reading
 from tests.bench.timing import latencies_ms, percentile
-from tests.cluster.harness_access import AccessCluster, grant
+from tests.cluster.harness.access import AccessCluster, grant
 
 _TURNS: Final = 20
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tests.bench.applying import _Filled
-from tests.encrypted_switch import KEYS
+from tests.plugins.encrypted_databases import KEYS
 
 _AGENTS = (100, 10_000)
 _TURNS = 3

@@ -10,7 +10,7 @@ from tallystick import Client, Mutation, NodeStatus, ops
 from tallystick._model.convert import mutation_message
 from tests.bench.processes import CpuMeter
 from tests.bench.raw import Echo
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 MUTATION_BYTES: Final = 256
 

@@ -21,7 +21,7 @@ import orjson
 from tallystick import JSON, Agent, ops
 from tests.bench.bench import Bench
 from tests.bench.figures import Reading
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 _SEGMENT_BYTES: Final = 1 << 20
 _BLOCK_BYTES: Final = 512

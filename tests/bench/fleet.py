@@ -20,7 +20,7 @@ from tests.bench.bench import Bench, mutation
 from tests.bench.figures import AGENTS, CALLERS, CLIENTS, Cost, Reading
 from tests.bench.processes import CpuMeter, rss_bytes
 from tests.bench.timing import count_done
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 _CREATING: Final = 128
 """Callers that create agents."""

@@ -18,7 +18,7 @@ from tallystick_node.access.guard import Guard
 from tallystick_node.api.call_methods import CallContext, Caller
 from tallystick_node.api.guard.callers import principal_of
 from tallystick_node.api.guard.handlers import GuardedMethods
-from tests.cluster.harness_access import grant, make_certs
+from tests.cluster.harness.access import grant, make_certs
 from tests.unit.access.audit.helpers import running
 
 CALLS, ROUNDS = 2000, 15

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.recorded_page import replaced
+from tests.cluster.harness.recorded_page import replaced
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference" / "measurements.md"
 

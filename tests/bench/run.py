@@ -33,7 +33,7 @@ from tests.bench import (
 )
 from tests.bench.bench import Bench, Plan, mutation
 from tests.bench.figures import Reading
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 _WARM_UP_APPENDS: Final = 200
 

@@ -1,6 +1,6 @@
 """`python -m tests.chaos --minutes 30`: runs the chaos test, and exits with 1 if a guarantee was violated.
 
-Nodes and clients use the new code paths for half of the time, and the old ones for the rest (`tests/paths.py`).
+Nodes and clients use the default transports for half of the time, and those of 0.1.0 for the rest.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests import paths
 from tests.chaos import report
 from tests.chaos.run import Chaos
-from tests.cluster.recorded_page import write_section
+from tests.cluster.harness.recorded_page import write_section
+from tests.plugins import transports
 
 _SAY_EVERY_S: Final = 10.0
 
@@ -26,7 +26,7 @@ _SAY_EVERY_S: Final = 10.0
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description="Random faults under load, judged.")
     parser.add_argument("--minutes", type=float, default=30.0, help="of all runs together")
-    parser.add_argument("--paths", choices=(paths.NEW, paths.OLD), help="all of the time these")
+    parser.add_argument("--paths", choices=("new", "old"), help="use only these transports")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--encrypted", action="store_true", help="the nodes use TLS and encrypt their files")
@@ -48,7 +48,7 @@ def main() -> int:
 
 
 def _run(folder: Path, arguments: argparse.Namespace) -> int:
-    taken = (paths.NEW, paths.OLD) if arguments.paths is None else (arguments.paths,)
+    taken = ("new", "old") if arguments.paths is None else (arguments.paths,)
     found = {name: _run_on(name, folder / name, arguments, arguments.minutes * 60 / len(taken)) for name in taken}
     if arguments.out is not None:
         documents = {name: report.document(figures) for name, figures in found.items()}
@@ -58,7 +58,7 @@ def _run(folder: Path, arguments: argparse.Namespace) -> int:
 
 def _run_on(name: str, folder: Path, arguments: argparse.Namespace, duration_s: float) -> report.Figures:
     """One run on the old or the new paths, and what it found."""
-    paths.use(paths.choose(name))
+    transports.use(name)
     folder.mkdir(exist_ok=True)
     chaos = Chaos(
         folder,

@@ -28,7 +28,7 @@ from tallystick.testing.wait import eventually
 from tests.chaos.generations import Generation
 from tests.chaos.log_model import log_model
 from tests.chaos.watcher import Watcher
-from tests.cluster.harness_ledger import TEXTS_MAX, number_of
+from tests.cluster.harness.ledger import TEXTS_MAX, number_of
 
 WATCH_S: Final = 120.0
 """Within which the watch gets to what was acknowledged, faults and all."""

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 
 from tallystick.testing import Verdict
 from tests.chaos.judge import Verdicts
-from tests.cluster.harness_ledger import Findings
+from tests.cluster.harness.ledger import Findings
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ from tests.chaos.progress import Progress
 from tests.chaos.report import Figures
 from tests.chaos.watcher import Watcher
 from tests.chaos.workload import PATIENT_S, Team
-from tests.cluster.harness_ledger import TEXTS_MAX, Findings, read_log
+from tests.cluster.harness.ledger import TEXTS_MAX, Findings, read_log
 
 NAMESPACES: Final = ("red", "blue")
 PLANNERS: Final = 4

@@ -16,8 +16,8 @@ from tests.chaos.log_model import EMPTY, log_model, log_of
 from tests.chaos.nemesis import LASTS_S, MAJORITY_LASTS_S, Kind, rounds
 from tests.chaos.progress import Progress
 from tests.chaos.report import Figures
-from tests.cluster.harness_ledger import Entry, Findings, Ledger, cause_of, number_of
-from tests.cluster.recorded_page import replaced
+from tests.cluster.harness.ledger import Entry, Findings, Ledger, cause_of, number_of
+from tests.cluster.harness.recorded_page import replaced
 
 NODES: Final = ("a", "b", "c")
 

@@ -10,7 +10,7 @@ from contextlib import aclosing
 
 from tallystick import Client, MutationEvent, Revision
 from tallystick.testing import Event
-from tests.cluster.harness_ledger import number_of
+from tests.cluster.harness.ledger import number_of
 
 BEGINNING = Revision(1, 0)
 

@@ -22,7 +22,7 @@ from tallystick.testing.history import Call
 from tests.chaos.generations import Generation, Generations
 from tests.chaos.log_model import log_of
 from tests.chaos.progress import Progress
-from tests.cluster.harness_ledger import Ledger, cause_of
+from tests.cluster.harness.ledger import Ledger, cause_of
 
 THINK_S: Final = (0.0, 0.03)
 PATIENT_S: Final = 12.0

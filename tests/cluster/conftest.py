@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import Cluster
-from tests.cluster.harness_encryption import Keys, make_keys
-from tests.cluster.harness_snapshots import make_compacted
+from tests.cluster.harness.cluster import Cluster
+from tests.cluster.harness.encryption import Keys, make_keys
+from tests.cluster.harness.snapshots import make_compacted
 
 
 @pytest.hookimpl(wrapper=True)
@@ -28,7 +28,7 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(scope="session")
 def compacted(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folders of a cluster that has compacted its journals (`harness_snapshots.py`): to be copied."""
+    """The folders of a cluster that has compacted its journals (`tests/cluster/harness/snapshots.py`): to be copied."""
     folder = tmp_path_factory.mktemp("compacted")
     asyncio.run(make_compacted(folder))
     return folder
@@ -36,5 +36,5 @@ def compacted(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
-    """Keys and certificates for encrypted clusters (`harness_encryption.py`)."""
+    """Keys and certificates for encrypted clusters (`tests/cluster/harness/encryption.py`)."""
     return make_keys(tmp_path_factory.mktemp("keys"))

@@ -13,9 +13,9 @@ from cryptography.x509.oid import NameOID
 from tallystick_node.access.identity import Identity, certificate_name
 from tallystick_node.access.permissions import Policy
 from tallystick_node.access.rules import CLUSTER_RIGHTS, Mode, Right, parse_rules
-from tests.cluster.harness_access import AccessCluster
-from tests.cluster.harness_backup import tallystick
-from tests.cluster.harness_docs import Reader
+from tests.cluster.harness.access import AccessCluster
+from tests.cluster.harness.backup import tallystick
+from tests.cluster.harness.docs import Reader
 from tests.deploy.kubernetes import MANIFESTS, pod_template, render
 
 DEPLOY = MANIFESTS.parent

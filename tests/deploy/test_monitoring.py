@@ -17,9 +17,9 @@ import yaml
 
 from tallystick import Unavailable, connect
 from tallystick.testing.ports import FreeAddresses
-from tests.cluster.harness import Cluster, client_tls
-from tests.cluster.harness_backup import tallystick
-from tests.cluster.harness_wait import eventually
+from tallystick.testing.wait import eventually
+from tests.cluster.harness.backup import tallystick
+from tests.cluster.harness.cluster import Cluster, client_tls
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "prometheus"

@@ -20,9 +20,9 @@ from moto.server import ThreadedMotoServer
 
 from tallystick import connect
 from tallystick.testing.ports import FreeAddresses
-from tests.cluster.harness import client_tls
-from tests.cluster.harness_backup import restored, tallystick
-from tests.cluster.test_backup import check_filled, fill
+from tests.cluster.harness.backup import restored, tallystick
+from tests.cluster.harness.cluster import client_tls
+from tests.cluster.operations.test_backup import check_filled, fill
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "systemd"
 NODE, BACKUP = "tallystick.service", "tallystick-backup.service"

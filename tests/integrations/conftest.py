@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tallystick.testing import LocalCluster
-from tests.cluster.harness_docs import ROOT, Reader
+from tests.cluster.harness.docs import ROOT, Reader
 
 # Before any framework is imported. With a key or with tracing, they call their makers or look for cloud credentials.
 for _name in list(os.environ):
@@ -47,7 +47,7 @@ def namespace():
 
 @pytest.fixture
 def run_page(endpoints, tmp_path, monkeypatch):
-    """Runs every example of a page, such as `docs/integrations/mcp.md`, by the rules of `harness_docs.py`."""
+    """Runs every example of a page, by the rules of `tests/cluster/harness/docs.py`."""
     monkeypatch.chdir(tmp_path)
     return lambda page: asyncio.run(Reader(endpoints, tmp_path).run(page))
 

@@ -22,7 +22,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.recorded_page import write_section
+from tests.cluster.harness.recorded_page import write_section
 from tests.power.disk import Disk, DiskError, missing
 from tests.power.rounds import NODES, Result, Rounds
 

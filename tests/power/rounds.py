@@ -20,8 +20,8 @@ from typing import Final
 from tallystick import Client, Consistency, Unavailable, Undecided, ops
 from tallystick.testing.node_process import LocalClusterError
 from tallystick.testing.wait import eventually
-from tests.cluster.harness import Cluster
-from tests.cluster.harness_ledger import Findings, Ledger, cause_of, read_log
+from tests.cluster.harness.cluster import Cluster
+from tests.cluster.harness.ledger import Findings, Ledger, cause_of, read_log
 from tests.power.disk import Disk
 
 NODES: Final = ("a", "b", "c")

@@ -1,4 +1,4 @@
-"""The pages on tests against the test kit and the tutorial's example. `tests/cluster/test_docs.py` runs them."""
+"""The pages on tests against the test kit and the tutorial's example. `tests/cluster/docs/test_docs.py` runs them."""
 
 import re
 
@@ -6,7 +6,7 @@ import pytest
 
 from tallystick.testing import LocalCluster, SimCluster, SyncLocalCluster
 from tallystick.testing.fault import SIGNATURES
-from tests.cluster.harness_docs import ROOT, blocks
+from tests.cluster.harness.docs import ROOT, blocks
 
 SOURCES = [path.read_text() for path in (ROOT / "examples" / "trip").glob("*.py")]
 

@@ -20,7 +20,7 @@ from tests.bench.contexts.plan import Bench
 from tests.bench.contexts.trace import trace
 from tests.bench.figures import Reading
 from tests.bench.processes import rss_bytes
-from tests.cluster.harness_replicas import contexts, ref
+from tests.cluster.harness.replicas import contexts, ref
 
 _CALLERS: Final = 64
 _MIB: Final = 1024 * 1024

@@ -10,8 +10,8 @@ from tallystick import Client
 from tallystick.testing.wait import eventually
 from tests.bench.contexts.plan import Plan
 from tests.bench.figures import Reading
-from tests.cluster.harness import Cluster
-from tests.cluster.harness_replicas import verify
+from tests.cluster.harness.cluster import Cluster
+from tests.cluster.harness.replicas import verify
 
 _EDITS: Final = 200
 _DEADLINE_S: Final = 60.0

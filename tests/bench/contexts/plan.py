@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.bench.processes import CpuMeter, children
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 Say = Callable[[str], None]
 

@@ -13,7 +13,7 @@ from tests.bench.contexts import documents, edits, healing, raw
 from tests.bench.contexts.plan import Bench, Plan, Say
 from tests.bench.contexts.trace import trace
 from tests.bench.figures import Reading
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 Measure = Callable[[Bench], Awaitable[list[Reading]]]
 

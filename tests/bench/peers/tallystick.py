@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tallystick import Client, Consistency, __version__, ops
 from tests.bench.processes import children, cpu_s
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 
 class Tallystick:

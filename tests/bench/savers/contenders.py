@@ -17,7 +17,7 @@ import tallystick
 from tallystick.integrations.langgraph import TallystickSaver
 from tests.bench.processes import children, cpu_s
 from tests.bench.savers import postgres
-from tests.cluster.harness import Cluster
+from tests.cluster.harness.cluster import Cluster
 
 POSTGRES: Final = "Postgres"
 SQLITE: Final = "SQLite"

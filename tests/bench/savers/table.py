@@ -18,7 +18,7 @@ from typing import Final
 from tallystick.testing import LocalCluster
 from tallystick.testing.savers import SCENARIOS, Outcome, Report, check_saver
 from tests.bench.savers import postgres, subjects
-from tests.cluster.recorded_page import replaced
+from tests.cluster.harness.recorded_page import replaced
 
 PAGE: Final = Path(__file__).resolve().parents[3] / "docs" / "integrations" / "savers.md"
 

@@ -15,7 +15,7 @@ from claude_agent_sdk.testing import run_session_store_conformance
 
 from tallystick import Compacted, Conflict, Invalid, Mutation, RetentionPolicy, StaleOwner, sync
 from tallystick.integrations.claude_agent_sdk import TallystickSessionStore, _append
-from tests.cluster.harness_folder import Store
+from tests.cluster.harness.folder import Store
 
 KEY = {"project_key": "p", "session_id": "s"}
 SUB = {**KEY, "subpath": "subagents/agent-1"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from langgraph.types import interrupt
 
 from tallystick.integrations.langgraph import TallystickSaver, TallystickStore
-from tests.cluster.harness_access import AccessCluster, grant
+from tests.cluster.harness.access import AccessCluster, grant
 from tests.integrations.langgraph.graphs import chain, thread
 
 

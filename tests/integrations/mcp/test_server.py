@@ -15,8 +15,8 @@ from mcp import MCPError
 
 from tallystick import ops
 from tallystick.testing.ports import FreeAddresses
-from tests.cluster.harness import Cluster
-from tests.cluster.harness_folder import Store
+from tests.cluster.harness.cluster import Cluster
+from tests.cluster.harness.folder import Store
 from tests.integrations.mcp.host import COMMAND, start
 
 WRITING = {"append", "create_checkpoint", "fork", "undo", "edit_context", "answer_question"}

@@ -22,8 +22,8 @@ from tallystick_node.access.jwt_keys import IssuerKeys, parse_keys
 from tallystick_node.access.jwt_verifier import JwtVerifier
 from tallystick_node.access.rules import Rules
 from tallystick_node.access.tokens import make_token
-from tests.cluster.harness_access import make_certs
-from tests.cluster.harness_issuer import AUDIENCE, ISSUER, SigningKey, key_set, serve_keys
+from tests.cluster.harness.access import make_certs
+from tests.cluster.harness.issuer import AUDIENCE, ISSUER, SigningKey, key_set, serve_keys
 
 RSA, EC, ED = (SigningKey(name, name) for name in ("RS256", "ES256", "EdDSA"))
 

@@ -25,7 +25,7 @@ from tallystick_node.api.call_methods import CallContext, Together
 from tallystick_node.api.guard.groups import guard_together
 from tallystick_node.api.guard.handlers import GuardedMethods
 from tallystick_node.api.guard.rights import RIGHTS
-from tests.cluster.harness_grpc import raw_channel, refusal, send_bytes
+from tests.cluster.harness.raw_grpc import raw_channel, refusal, send_bytes
 from tests.unit.access.audit.helpers import logged
 
 APPEND = RIGHTS["/tallystick.v1.StateService/Append"].requirement

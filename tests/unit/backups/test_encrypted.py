@@ -34,8 +34,8 @@ from tallystick_node.storage.encryption.recovery_key import read_public_half
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.database import Database
-from tests.cluster.harness_encryption import make_keys
-from tests.cluster.harness_planted import contents, files_with, new_secret
+from tests.cluster.harness.encryption import make_keys
+from tests.cluster.harness.planted import contents, files_with, new_secret
 from tests.unit.contexts.documents.helpers import Asker
 from tests.unit.storage.state.helpers import append, set_op
 

@@ -26,7 +26,7 @@ from tallystick.contexts import sqlite_store
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.errors import Conflict, Corrupt, Denied, Invalid, Overloaded, Reason
 from tallystick.outbox.storage import OutboxStorage
-from tests.cluster.harness_planted import contains, contents, files_with, new_secret
+from tests.cluster.harness.planted import contains, contents, files_with, new_secret
 
 A, B = os.urandom(32), os.urandom(32)
 SECRET = new_secret()

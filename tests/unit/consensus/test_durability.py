@@ -14,7 +14,7 @@ from tallystick_node.consensus.raft.raft import RaftCore
 from tallystick_node.consensus.replica import Replica, StepOutput
 from tallystick_node.consensus.settings import VOTE_PAUSE_S, Tuning
 from tallystick_node.storage.journal import journal as journal_module
-from tests.simulation.seed import Plan, SeedPassed, run_seed
+from tests.seeds.seed import Plan, SeedPassed, run_seed
 from tests.unit.consensus.helpers import TUNING, Member, RecordingMachine, accepted, append, ask_vote, bodies
 
 

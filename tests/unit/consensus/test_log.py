@@ -1,7 +1,7 @@
 """Faults 1 and 2 of pysyncobj: only a conflict deletes, and nothing but a matching log moves the commit index.
 
 Taken out by: `RaftLog._is_known` returning False and `restore_hidden_entries` doing nothing
-(`tests/guards/consensus.py`).
+(`tests/mutants/consensus.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage
 from tallystick_node.consensus.log import CommittedEntryLostError, RaftLog
 from tallystick_node.sim.disk import SimFiles
 from tallystick_node.storage.journal.journal import Journal
-from tests.guards.consensus import deleting_always
+from tests.mutants.consensus import deleting_always
 from tests.unit.consensus.helpers import FOLDER, Member, append, bodies, voters
 
 LONG = append(1, (1, 0), [(2, 1), (3, 1), (4, 1), (5, 1)])

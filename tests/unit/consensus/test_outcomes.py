@@ -1,7 +1,7 @@
 """Fault 13 of pysyncobj: each proposal gets exactly one correct outcome.
 
 It is unknown after a leader change, and refused only if the proposal is certainly not in the log. The simulation also
-detects a false refusal (`tests/guards/consensus.py`).
+detects a false refusal (`tests/mutants/consensus.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A leader's lease for reads, and the pause of votes on which it rests. tests/guards/read_leases.py has whole nodes."""
+"""A leader's lease for reads, and the pause of votes on which it rests. tests/mutants/read_leases.py has clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Golden scripts of consensus: `tests/scripts/consensus/*.txt`.
+"""Golden scripts of consensus: `tests/recorded/consensus/*.txt`.
 
 A block has comments and commands, `---`, and the expected output. Empty lines separate blocks, and each continues from
 the previous one's state. The commands are in script_commands.py. Regenerate with
@@ -14,7 +14,7 @@ import pytest
 
 from tests.unit.consensus.script_commands import Stage
 
-SCRIPTS = sorted((Path(__file__).parents[2] / "scripts" / "consensus").glob("*.txt"))
+SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "consensus").glob("*.txt"))
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)

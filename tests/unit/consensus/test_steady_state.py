@@ -18,7 +18,7 @@ from tallystick_node.consensus import send_window
 from tallystick_node.consensus.raft.raft import RaftCore
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.sim import loop
-from tests.simulation.seed import Plan, SeedPassed, run_seed
+from tests.seeds.seed import Plan, SeedPassed, run_seed
 from tests.unit.consensus.helpers import TUNING, Member, accepted, append
 
 

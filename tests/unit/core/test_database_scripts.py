@@ -1,4 +1,4 @@
-"""Golden scripts of commands that run on SQLite: `tests/scripts/core/database/*.txt`. See `test_scripts.py`.
+"""Golden scripts of commands that run on SQLite: `tests/recorded/core/database/*.txt`. See `test_scripts.py`.
 
 Commands, which pass through their encoding: `append AGENT [COUNT]`; `checkpoint AGENT NAME`; `pin AGENT NAME`;
 `fork AGENT BRANCH`; `lease AGENT`; `archive NAME` sets the policy; `delete AGENT|AGENT?|PREFIX*|+AGENT ...`, where `?`
@@ -37,7 +37,7 @@ from tallystick_node.storage.state.queries import AtSeq, Head
 from tallystick_node.storage.state.verify import verify
 from tests.unit.storage.state.helpers import START_MS, append, apply_each, checkpoint, target
 
-SCRIPTS = sorted((Path(__file__).parents[2] / "scripts" / "core" / "database").glob("*.txt"))
+SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "core" / "database").glob("*.txt"))
 INCREMENT = [Operation(OperationKind.INCREMENT, ("n",), b"1")]
 
 

@@ -1,4 +1,4 @@
-"""Golden scripts of the state machine: `tests/scripts/core/*.txt`.
+"""Golden scripts of the state machine: `tests/recorded/core/*.txt`.
 
 A block has comments and commands, `---`, and the expected output. Empty lines separate blocks. Regenerate with
 `TALLYSTICK_GOLDEN=write pytest tests/unit/core/test_scripts.py`, and commit only a difference that you understand.
@@ -70,7 +70,7 @@ from tests.unit.core.script_schemas import (
 )
 from tests.unit.core.script_teams import TEAM_VERBS, show_cut, show_team, show_transacted, team_command
 
-SCRIPTS = sorted((Path(__file__).parents[2] / "scripts" / "core").glob("*.txt"))
+SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "core").glob("*.txt"))
 
 STEP_VERBS = {"begin", "complete", "postpone", "fail", "turn", "endturn"}
 CONTEXT_VERBS = {"create", "remove", "writers", "extend", "seal", "epoch", "version"}

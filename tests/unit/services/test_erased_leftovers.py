@@ -11,7 +11,7 @@ from tallystick_node.services.erased_leftovers import find_leftovers
 from tallystick_node.services.retention.archive.log_file import path_part
 from tallystick_node.services.retention.archive.s3 import open_client
 from tallystick_node.storage.files import RealFiles
-from tests.key_services import aws, aws_server  # noqa: F401 - fixtures
+from tests.support.key_services import aws, aws_server  # noqa: F401 - fixtures
 
 
 async def test_only_folders_of_the_agent_and_its_questions_are_listed(tmp_path, aws):  # noqa: F811

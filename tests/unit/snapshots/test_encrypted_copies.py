@@ -19,7 +19,7 @@ from tallystick_node.storage.encryption.data_keys import FileKey
 from tallystick_node.storage.encryption.databases import database_key, encrypted_databases
 from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.state.install import INCOMING_PREFIX, NEXT_NAME, stage, staged
-from tests.cluster.harness_planted import contains, files_with, new_secret
+from tests.cluster.harness.planted import contains, files_with, new_secret
 from tests.unit.peers.helpers import Authority, serving
 from tests.unit.snapshots.crashing_disk import NEW_INDEX, NEW_TERM, make_state
 from tests.unit.snapshots.helpers import INDEX, FolderSource, fetch

@@ -13,7 +13,7 @@ import pytest
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.vacuum import stored_bytes, vacuum
-from tests.encrypted_switch import plain_only
+from tests.plugins.encrypted_databases import plain_only
 
 ROWS = 20_000
 

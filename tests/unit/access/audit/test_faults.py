@@ -15,7 +15,7 @@ from tallystick.errors import Reason, Unavailable
 from tallystick_node.access.audit import files, limits
 from tallystick_node.access.audit import log as audit_log
 from tallystick_node.access.audit.verify import verify_log
-from tests.cluster.harness_disk import fill, free, small_disk
+from tests.cluster.harness.disk import fill, free, small_disk
 from tests.unit.access.audit.helpers import ANN, kinds, lines, logged, names, paths, record, run, running, wait
 
 WRITER = """

@@ -1,4 +1,4 @@
-"""A supervisor, and programs and leases that end in unusual ways. (Usual ones: tests/sim_cluster/test_supervise.py.)"""
+"""A supervisor, and programs and leases that end in unusual ways. The simulated tests have the usual ones."""
 
 from __future__ import annotations
 

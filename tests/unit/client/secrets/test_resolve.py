@@ -13,7 +13,7 @@ import tallystick
 from tallystick import Denied, Invalid, NotFound, Reason, Secret, Unavailable, ops
 from tallystick.secrets import Env, SecretSource
 from tallystick.secrets.limits import REFERENCES
-from tests.cluster.harness_planted import new_secret
+from tests.cluster.harness.planted import new_secret
 
 VALUE = new_secret()
 KEY = {"$secret": "env:CRM_KEY"}

@@ -11,8 +11,8 @@ import pytest
 import tallystick
 from tallystick import Denied, Invalid, NotFound, Unavailable
 from tallystick.secrets import AWSSecrets, Vault
-from tests.cluster.harness_planted import new_secret
-from tests.key_services import aws, aws_server, vault  # noqa: F401 - fixtures
+from tests.cluster.harness.planted import new_secret
+from tests.support.key_services import aws, aws_server, vault  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
 NO_SERVER = "127.0.0.1:1"

@@ -20,7 +20,7 @@ from tallystick.secrets import Env, FolderKeys, VaultKeys, subject_folder, subje
 from tallystick.secrets.subject_keys import hash_of
 from tallystick.testing.ports import FreeAddresses
 from tallystick_node.cli import main
-from tests.key_services import vault  # noqa: F401 - a fixture
+from tests.support.key_services import vault  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - fixtures
 

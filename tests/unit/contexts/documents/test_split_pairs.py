@@ -13,8 +13,8 @@ import pytest
 
 from tallystick.worker.v1.worker_pb2 import ORIGIN_WEB
 from tallystick_node.contexts.documents import limits
+from tests.support.yjs.client import YjsClient, install_yjs
 from tests.unit.contexts.documents.helpers import Asker, Replica
-from tests.yjs.client import YjsClient, install_yjs
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from pycrdt import Array, Doc, Map, Text
 
+from tests.support.yjs.client import YjsClient, install_yjs
 from tests.unit.contexts.documents.helpers import FIRST, Asker, Replica
-from tests.yjs.client import YjsClient, install_yjs
 
 ROOTS: Final = {"tasks": "map", "steps": "list", "notes": "text"}
 DOCUMENTS: Final = 40

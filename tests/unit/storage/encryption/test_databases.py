@@ -22,8 +22,8 @@ from tallystick_node.storage.encryption.errors import KeyringMissingError
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, UnsuitableLibraryError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.vacuum import vacuum
-from tests.encrypted_switch import KEYS
-from tests.failing_disk import FailingDisk
+from tests.plugins.encrypted_databases import KEYS
+from tests.support.failing_disk import FailingDisk
 from tests.unit.storage.encryption.database_helpers import (
     BOTH,
     NEW,

@@ -20,7 +20,7 @@ from tallystick_node.storage.encryption.key_services import service_key
 from tallystick_node.storage.encryption.key_services.pkcs11_token import _read_pin
 from tallystick_node.storage.encryption.master_keys import open_master_key
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
-from tests.key_services import aws, aws_server, softhsm, vault  # noqa: F401 - fixtures
+from tests.support.key_services import aws, aws_server, softhsm, vault  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
 

@@ -36,7 +36,7 @@ from tallystick_node.storage.state.queries import At, AtCheckpoint, AtLastTurn, 
 from tallystick_node.storage.state.schemas import SchemaAfter
 from tallystick_node.storage.state.steps import StepRead
 from tallystick_node.storage.state.verify import verify
-from tests.encrypted_switch import plain_only
+from tests.plugins.encrypted_databases import plain_only
 from tests.unit.storage.state import sample_retention, test_steps
 from tests.unit.storage.state.helpers import START_MS, append, checkpoint, delete_agent, set_op, target
 

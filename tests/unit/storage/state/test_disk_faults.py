@@ -17,7 +17,7 @@ from tallystick_node.core.types import Applied, Operation, OperationKind
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
-from tests.encrypted_switch import plain_only
+from tests.plugins.encrypted_databases import plain_only
 from tests.unit.storage.state.helpers import append, apply_each, checkpoint, rows_digest, set_op, target
 
 FEW_PAGES = 90

@@ -12,7 +12,7 @@ import pytest
 
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
 from tallystick_node.storage.state.database import Database
-from tests.failing_disk import FailingDisk
+from tests.support.failing_disk import FailingDisk
 from tests.unit.storage.state.helpers import append, apply_each, set_op
 
 ROOT = Path(__file__).parents[4]
@@ -27,7 +27,7 @@ from tests.unit.storage.state.helpers import append, apply_each, set_op
 
 folder, rules, when, rule = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], sys.argv[4].replace(";", chr(10))
 if not (folder / "state.db").read_bytes().startswith(b"SQLite"):
-    from tests.encrypted_switch import KEYS, encrypted_databases
+    from tests.plugins.encrypted_databases import KEYS, encrypted_databases
     keys = encrypted_databases(folder, KEYS)
     keys.__enter__()
 found = "nothing"

@@ -11,7 +11,7 @@ from tallystick_node.core.logs import Append
 from tallystick_node.core.payload_types import PayloadRecord, PutChunks, PutPayload, payload_id
 from tallystick_node.core.state_machine import Command
 from tallystick_node.storage.state.database import Database
-from tests.encrypted_switch import plain_only
+from tests.plugins.encrypted_databases import plain_only
 from tests.unit.core.script_payloads import manifest, payload_of
 from tests.unit.storage.state.helpers import START_MS, append, set_op, target
 from tests.unit.storage.state.test_corruption import MISSING, Read, Sound, _written, is_part_of, read_all

@@ -1,0 +1,151 @@
+"""The README and the docs as their readers use them: every example runs, on three nodes.
+
+`tests/cluster/harness/docs.py` has the rules of the pages. Those of `docs/integrations/` run in `tests/integrations/`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import signal
+import sys
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import pytest
+import pytest_asyncio
+
+import tallystick
+from tallystick import ops
+from tests.cluster.harness.cluster import Cluster
+from tests.cluster.harness.docs import ENCRYPTION_PAGE, PROGRAM_S, PYTEST_S, ROOT, Reader, blocks, cli_command
+
+PAGES: Final = (
+    "README.md",
+    "CONTRIBUTING.md",
+    *sorted(str(p.relative_to(ROOT)) for p in (ROOT / "docs").rglob("*.md") if p.parent.name != "integrations"),
+)
+TUTORIAL: Final = "docs/tutorials/agent-on-a-cluster.md"
+RECOVER: Final = "docs/operations/recover.md"
+TLS_PAGES: Final = {"docs/operations/deploy.md": "\nann\n", "docs/operations/access.md": ""}
+"""Pages that need TLS, each with a part of its output."""
+RELEASED_EXAMPLES: Final = ROOT / "tests" / "released" / "examples.json"
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def plain(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """Three nodes without TLS, for all pages but one."""
+    async with Cluster(tmp_path_factory.mktemp("docs")) as running:
+        yield running
+
+
+def _endpoints(cluster):
+    return ",".join(cluster.endpoint(node_id) for node_id in cluster.node_ids)
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE} and blocks(page)])
+async def test_every_example_of_a_page_runs(
+    plain: Cluster, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    await Reader(_endpoints(plain), tmp_path).run(page)
+
+
+@pytest.mark.parametrize("page", TLS_PAGES)
+async def test_every_example_of_a_page_with_tls_runs(
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    certs = tmp_path / "certs"
+    cli_command("certs").main([str(certs)], standalone_mode=False)
+    async with Cluster(tmp_path / "cluster", certs=certs) as cluster:
+        environment = {
+            "TALLYSTICK_TLS_CA": str(certs / "ca.pem"),
+            "TALLYSTICK_TLS_CERT": str(certs / "client-client.pem"),
+            "TALLYSTICK_TLS_KEY": str(certs / "client-client-key.pem"),
+        }
+        await Reader(_endpoints(cluster), tmp_path, environment).run(page)
+    assert TLS_PAGES[page] in capsys.readouterr().out
+
+
+def _program(page: str, changes: Mapping[str, str]) -> str:
+    """The one program that readers of the page save, with these texts replaced; each has to be there."""
+    (text,) = (block.text for block in blocks(page) if block.file)
+    for old, new in changes.items():
+        assert old in text, f"{page}: {old} is gone"
+        text = text.replace(old, new)
+    return text
+
+
+async def test_the_agent_of_the_tutorial_survives_kill_9(plain: Cluster, tmp_path: Path) -> None:
+    reader = Reader(_endpoints(plain), tmp_path)
+    # It never comes to the end of page 4 by itself, so the kill certainly hits it there.
+    stuck = {
+        'namespace="tutorial"': 'namespace="killed"',
+        "asyncio.sleep(READING_S)": "asyncio.sleep(600 * (page == 4))",
+    }
+    (tmp_path / "stuck.py").write_text(reader.here(_program(TUTORIAL, stuck)))
+    free = {'namespace="tutorial"': 'namespace="killed"', "READING_S = 1.0": "READING_S = 0.0"}
+    (tmp_path / "free.py").write_text(reader.here(_program(TUTORIAL, free)))
+    process = await reader.start("stuck.py")
+    assert process.stdout is not None
+    async with asyncio.timeout(PROGRAM_S):
+        while b"page 3 is read" not in await process.stdout.readline():
+            pass
+        async with plain.connect("killed") as client:
+            async for event in client.watch(agent="reader", after=tallystick.Revision(1, 0)):
+                if isinstance(event, tallystick.MutationEvent) and event.mutation.payload == {"page": 4}:
+                    break
+        process.send_signal(signal.SIGKILL)
+        await process.wait()
+    said = await reader.command(sys.executable, "free.py")
+    assert said.startswith("rehydrated at seq 7: page 4 is next\npage 4 was started and not finished")
+    assert said.endswith("the book is read\n")
+    async with plain.connect("killed") as client:
+        state = (await client.agent("reader").read()).state
+    assert state == {"notes": [f"summary of page {page}" for page in range(1, 11)], "page": 11}
+
+
+async def test_a_lost_cluster_comes_back_as_version_0_1_documented_it(tmp_path: Path) -> None:
+    (program,) = json.loads(RELEASED_EXAMPLES.read_text())["docs/how-to/back-up-and-restore.md"]
+    (tmp_path / "adopt.py").write_text(program["text"])
+    async with Cluster(tmp_path) as cluster, cluster.connect() as client:
+        reader = Reader(_endpoints(cluster), tmp_path)
+        agent = client.agent("x")
+        await agent.append(ops.set("/n", 3))
+        stopped = cluster.others(await cluster.wait_for_leader())[0]
+        await cluster.wait_equal()
+
+        backup = tmp_path / "backup"
+        await cluster.stop(stopped)
+        shutil.copytree(tmp_path / stopped, backup)
+        await agent.append(ops.set("/n", 4))
+        cluster.kill(*cluster.others(stopped))
+        for node_id in cluster.node_ids:
+            shutil.rmtree(tmp_path / node_id)
+            shutil.copytree(backup, tmp_path / node_id)
+            await reader.command(sys.executable, "adopt.py", str(tmp_path / node_id), node_id)
+            await cluster.start(node_id)
+        await cluster.wait_equal()
+        async with cluster.connect() as anew:
+            assert (await anew.agent("x").read()).state == {"n": 3}
+
+
+async def test_a_lost_node_is_replaced_as_the_page_says(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster, cluster.connect() as client:
+        reader = Reader(_endpoints(cluster), tmp_path)
+        await client.agent("x").append(ops.set("/n", 1))
+        await cluster.wait_equal()
+        cluster.kill("b")
+        shutil.rmtree(tmp_path / "b")
+        await cluster.start("b")
+        command = "$ tallystick member replace b"
+        assert any(command in block.text for block in blocks(RECOVER)), "the page says something else"
+        words = command.removeprefix("$ tallystick ").split()
+        await reader.command(sys.executable, "-m", "tallystick_node.cli", *words, within_s=PYTEST_S)
+        assert "b" in [member.node_id for member in await client.members.list() if not member.is_learner]
+        await cluster.wait_equal()

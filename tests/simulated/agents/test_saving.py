@@ -1,0 +1,270 @@
+"""`agent.save` under virtual time appends only the difference, even with concurrent writers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from tallystick import JSON, Agent, Client, Conflict, Invalid, NotFound, Reason, StaleOwner, ops
+from tallystick.testing import SimCluster
+from tallystick_node.cli.connection import Connection
+from tallystick_node.cli.edit import _edit
+from tallystick_node.cli.errors import CliError
+from tests.simulated.harness.cli import Simulated
+
+simulated: list[SimCluster] = []
+
+
+def run(scenario: Callable[[Client, Agent], Awaitable[None]]) -> None:
+    """Runs it with an agent of a fresh cluster."""
+
+    async def with_agent(cluster: SimCluster) -> None:
+        simulated[:] = [cluster]
+        async with cluster.connect(actor="me") as client:
+            await scenario(client, client.agent("a"))
+
+    with SimCluster(nodes=1, seed=7) as cluster:
+        cluster.run(with_agent)
+
+
+async def appended(agent: Agent) -> list[list[tuple[str, str, JSON]]]:
+    """The operations of all mutations."""
+    return [[(made.kind.value, made.path, made.value) for made in entry.operations] async for entry in agent.log()]
+
+
+def test_a_growing_state_costs_its_growth() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        messages: list[JSON] = []
+        state: dict[str, JSON] = {"messages": messages}
+        assert await agent.save({}) is None
+        await agent.save(state)
+        for turn in range(3):
+            messages.append({"turn": turn})
+            saved = await agent.save(state, cause="turn")
+            assert saved is not None
+            assert saved.seq == turn + 2
+        assert await agent.save(state) is None
+        assert (await agent.read()).state == state
+        assert await appended(agent) == [
+            [("set", "/messages", [])],
+            [("insert", "/messages/0", {"turn": 0})],
+            [("insert", "/messages/1", {"turn": 1})],
+            [("insert", "/messages/2", {"turn": 2})],
+        ]
+
+    run(scenario)
+
+
+def test_what_the_caller_changes_afterwards_changes_nothing_that_was_saved() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        inner: list[JSON] = [1]
+        await agent.save({"inner": inner})
+        inner.append(2)
+        await agent.save({"inner": inner})
+        assert (await agent.read()).state == {"inner": [1, 2]}
+
+    run(scenario)
+
+
+def test_only_the_first_save_reads_the_state() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"n": 1})
+        reads = count_reads(agent)
+        await agent.save({"n": 2})
+        assert reads == []
+        await agent.record("note")  # the log moves, the state does not
+        await agent.save({"n": 3})
+        assert reads == []
+        await client.agent("a").append(ops.set("/m", 1))
+        await agent.save({"n": 4})
+        assert reads == [5]
+        assert (await agent.read()).state == {"n": 4}
+
+    run(scenario)
+
+
+def count_reads(agent: Agent) -> list[int]:
+    """Seqs of the states that this object reads from now on."""
+    reads: list[int] = []
+    read = agent.rehydrate
+
+    async def counted(**options: object) -> object:
+        snapshot = await read(**options)  # type: ignore[arg-type]
+        reads.append(snapshot.seq)
+        return snapshot
+
+    agent.rehydrate = counted  # type: ignore[method-assign, assignment]
+    return reads
+
+
+def test_nothing_to_do_is_known_and_not_believed() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"n": 1})
+        await client.agent("a").append(ops.set("/n", 2))
+        assert await agent.save({"n": 1}) is not None
+        assert (await agent.read()).state == {"n": 1}
+        await client.agent("a").record("note")
+        assert await agent.save({"n": 1}) is None
+
+    run(scenario)
+
+
+def test_who_names_a_seq_is_refused_where_the_log_ends_elsewhere() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"n": 1}, expected_seq=0)
+        with pytest.raises(Conflict) as caught:
+            await agent.save({"n": 2}, expected_seq=0)
+        assert (caught.value.reason, caught.value.metadata["head_seq"]) == (Reason.SEQ_CONFLICT, "1")
+        await agent.save({"n": 2}, expected_seq=1)
+        await client.agent("a").append(ops.set("/n", 3))
+        with pytest.raises(Conflict):
+            await agent.save({"n": 4}, expected_seq=2)  # what was known is out of date
+        with pytest.raises(Conflict):
+            await agent.save({"n": 2}, expected_seq=2)
+        await agent.save({"n": 4}, expected_seq=3)
+        assert (await agent.read()).state == {"n": 4}
+
+    run(scenario)
+
+
+def test_a_state_that_changed_all_over_is_replaced() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({str(key): 0 for key in range(250)})
+        await agent.save({str(key): 1 for key in range(250)})
+        await agent.save([1, 2])
+        assert [[kind for kind, _, _ in each] for each in await appended(agent)] == [["replace"]] * 3
+        assert (await agent.read()).state == [1, 2]
+
+    run(scenario)
+
+
+def test_a_large_state_is_saved_whole_the_first_time() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        state: JSON = {"messages": [{"text": "x" * 10_000, "turn": turn} for turn in range(150)]}
+        saved = await agent.save(state)
+        assert saved is not None
+        assert (saved.first_seq, saved.seq) == (1, 2)  # one append, of two mutations
+        assert (await agent.read()).state == state
+
+    run(scenario)
+
+
+def test_after_a_refusal_and_after_a_deletion_it_is_begun_anew() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"n": 1})
+        with pytest.raises(Invalid):
+            await agent.save({"n": "x" * 3_000_000})
+        await agent.save({"n": 2})
+        await client.agent("a").delete()
+        await agent.save({"n": 3})
+        assert (await agent.read()).state == {"n": 3}
+        await agent.delete()
+        await agent.save({"n": 4})
+        assert ((await agent.read()).state, (await agent.read()).seq) == ({"n": 4}, 1)
+
+    run(scenario)
+
+
+def test_a_branch_is_saved_from_where_it_began() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.save({"n": 1, "big": "x" * 100})
+        branch = await agent.fork("b")
+        await branch.save({"n": 2, "big": "x" * 100})
+        assert (await appended(branch))[-1] == [("set", "/n", 2)]
+        assert (await agent.read()).state == {"n": 1, "big": "x" * 100}
+
+    run(scenario)
+
+
+def test_with_merge_only_own_changes_since_the_last_read_are_saved() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        other = client.agent("a")
+        assert await agent.save({"mine": 1, "shared": 1, "list": [1]}, merge=True) is not None
+        state = await agent.get_state()
+        assert isinstance(state, dict)
+        await other.update({"theirs": 2, "shared": 2, "mine": 9})
+        await other.append(ops.append("/list", 2))
+        state["mine"] = 3
+        assert await agent.save(state, merge=True) is not None
+        assert await agent.get_state() == {"mine": 3, "shared": 2, "list": [1, 2], "theirs": 2}
+
+        state = {"mine": 3, "shared": 2, "list": [1, 2], "theirs": 2}  # as it was read just now
+        del state["theirs"]
+        await other.update({"mine": 4})
+        await agent.save(state, merge=True)
+        assert await agent.save(state, merge=True) is None  # the object still has its own view: that is the base now
+        assert await other.get_state() == {"mine": 4, "shared": 2, "list": [1, 2]}
+        with pytest.raises(Conflict):
+            await agent.save({}, merge=True, expected_seq=1)
+        await agent.save(state, merge=True)
+        assert await other.get_state() == {"mine": 4, "shared": 2, "list": [1, 2]}
+        await agent.save(state)  # without it, all becomes as saved
+        assert await other.get_state() == state
+
+    run(scenario)
+
+
+def test_members_are_updated_and_a_missing_agent_has_an_empty_state() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        assert await agent.get_state() == {}
+        many: dict[str, JSON] = {f"a/{number}": number for number in range(250)}
+        await agent.update(many, cause="all at once")
+        assert await agent.get_state() == many
+        assert len({entry.cause async for entry in agent.log()}) == 1
+        with pytest.raises(Invalid):
+            await agent.update({})
+
+    run(scenario)
+
+
+def test_a_person_edits_while_an_agent_works_under_its_lease() -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        person = client.agent("a")
+        await agent.update({"limit": 1, "count": 0})
+        state = await person.get_state()
+        assert isinstance(state, dict)
+        state["limit"] = 100
+        async with agent.lease():
+            await agent.update({"count": 5})
+            with pytest.raises(StaleOwner):
+                await person.save(state, merge=True)
+            assert await person.edit(state, cause="by ann", force=True) is not None
+            await agent.append(ops.increment("/count"))  # its lease goes on
+        assert await agent.get_state() == {"limit": 100, "count": 6}
+        state["limit"] = 7
+        await person.edit(state)  # without a lease too
+        assert await agent.get_state() == {"limit": 7, "count": 6}
+        assert await person.edit(state) is None
+
+    run(scenario)
+
+
+def test_the_command_line_edits_a_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def scenario(client: Client, agent: Agent) -> None:
+        await agent.update({"limit": 1, "name": "a"})
+        connection = cast("Connection", Simulated(simulated[0]))
+        file = tmp_path / "state.json"
+        file.write_text('{"limit": 2, "name": "a"}')
+        await _edit(connection, "a", "main", file, "edit")
+        assert json.loads(capsys.readouterr().out) == {"seq": 2}
+        editor = tmp_path / "editor"
+        editor.write_text('#!/bin/sh\nsed -i \'s/"a"/"b"/\' "$1"\n')
+        editor.chmod(0o700)
+        monkeypatch.setenv("EDITOR", str(editor))
+        monkeypatch.delenv("VISUAL", raising=False)
+        async with agent.lease():
+            await _edit(connection, "a", "main", None, "edit", force=True)
+        assert await agent.get_state() == {"limit": 2, "name": "b"}
+        file.write_text("{limit: 3}")
+        with pytest.raises(CliError, match="not JSON"):
+            await _edit(connection, "a", "main", file, "edit")
+        with pytest.raises(NotFound):
+            await _edit(connection, "nobody", "main", file, "edit")
+
+    run(scenario)
