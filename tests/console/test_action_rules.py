@@ -22,6 +22,7 @@ from tallystick_node.console.actions.pauses import PERSON, Pauses
 from tallystick_node.console.actions.refusal import NotSent
 from tallystick_node.console.actions.writes import Fork, Settlement, failure
 from tallystick_node.console.clients import Clients
+from tests.wait import until
 
 
 @pytest.fixture(scope="module")
@@ -252,9 +253,7 @@ async def test_a_pause_that_ran_out_is_reported_and_asked_for_again(cluster, cli
         assert not pauses.is_lost(agent)
         request = client.agent(f"{PAUSES}{digest_of(['a', 'main'])}/asked")
         await request.release_lease((await request.describe_lease()).epoch)
-        async with asyncio.timeout(60):
-            while not pauses.is_lost(agent):  # noqa: ASYNC110 - the next renewal finds it
-                await asyncio.sleep(0.05)
+        await until(lambda: pauses.is_lost(agent), within_s=60)
         second = await pauses.acquire(clients, agent, PERSON)
         assert second is not first
         await second.save({"n": 1})

@@ -19,7 +19,8 @@ from tallystick._model.listings import PAUSES
 from tallystick.testing import LocalCluster
 from tallystick_node.console import paths
 from tests.console.demo_data import REPLY_SCHEMA
-from tests.console.harness import DEADLINE_S, HOSTILE, HOSTILE_SHOWN, Console, Tab, until
+from tests.console.harness import DEADLINE_S, HOSTILE, HOSTILE_SHOWN, Console, Tab
+from tests.wait import until_sync
 
 
 @tallystick.step()
@@ -43,7 +44,7 @@ def counting(client, name, **more):
     pool = ThreadPoolExecutor(1)
     run = pool.submit(client.agent(name).run, work, ttl_s=60)
     try:
-        until(lambda: agent.get_state()["n"] > 0)
+        until_sync(lambda: agent.get_state()["n"] > 0)
         yield agent
     finally:
         done.set()
@@ -53,7 +54,7 @@ def counting(client, name, **more):
 
 def continues(agent):
     seq = agent.read().seq
-    until(lambda: agent.read().seq > seq + 1)
+    until_sync(lambda: agent.read().seq > seq + 1)
 
 
 def button(place, name):
@@ -154,7 +155,7 @@ def test_a_pause_outlasts_its_page_and_an_edit_keeps_all_other_values(tab, clien
         assert [(each.seq, each.cause) for each in written(agent)] == [(paused.seq + 1, "console:edit")]
 
         finish(begin(page, "Resume"), "Resume")
-        until(lambda: agent.get_state()["seen"] == 7)
+        until_sync(lambda: agent.get_state()["seen"] == 7)
 
 
 def test_an_edit_of_a_value_that_the_run_changes_shows_the_conflict_and_the_value_that_it_replaces(tab, client):
@@ -241,7 +242,7 @@ def test_a_large_state_is_edited_in_parts_and_exported(tab, client, tmp_path):
         dialog.get_by_role("textbox", name="State").fill("3")
         button(dialog, "Review changes").click()
         finish(dialog, "Save")
-        until(lambda: agent.get_state()["seen"] == 3)
+        until_sync(lambda: agent.get_state()["seen"] == 3)
 
         dialog = begin(page, "Export")
         with page.expect_download() as download:

@@ -17,9 +17,10 @@ from tallystick import ops
 from tallystick.testing import LocalCluster
 from tallystick.testing.ports import FreeAddresses
 from tallystick_node.console.paths import agent_path
-from tests.console.harness import Console, Tab, until
+from tests.console.harness import Console, Tab
 from tests.console.test_actions import begin, button, finish
 from tests.console.test_agent_page import expect_seq, lists_of, point_of, show
+from tests.wait import until_sync
 
 RELEASED = "d1c630b"
 
@@ -107,7 +108,7 @@ def test_with_the_right_to_read_each_write_is_refused_and_without_it_the_content
     admin.access.set(rules.document | {"grants": others}, expected=rules.revision)
     try:
         expect(alerts(page)).to_contain_text(["lacks the right `read` to agent 'ann/reader'"])
-        until(lambda: not is_in_page(page, "private"))
+        until_sync(lambda: not is_in_page(page, "private"))
         expect(alerts(page)).to_have_count(1)
     finally:
         admin.access.set(rules.document, expected=admin.access.get().revision)
@@ -152,7 +153,7 @@ def test_removed_history_is_explained_and_an_erased_agent_leaves_the_page(tab, c
     button(dialog, "Review changes").click()
     expect(dialog.get_by_role("alert")).to_contain_text("customer")
     finish(dialog, "Cancel")
-    until(lambda: not is_in_page(page, "private"))
+    until_sync(lambda: not is_in_page(page, "private"))
     assert list(client.agents()) == []
     tab.screenshots("agent-erased")
 

@@ -7,7 +7,8 @@ from playwright.sync_api import expect
 
 from tallystick import Mutation, ops
 from tallystick_node.console.paths import agent_path
-from tests.console.harness import HOSTILE, HOSTILE_SHOWN, until
+from tests.console.harness import HOSTILE, HOSTILE_SHOWN
+from tests.wait import until_sync
 
 
 def point_of(page):
@@ -121,7 +122,7 @@ def test_knew_says_how_far_a_context_was_read_and_leads_there(tab, client):
                 plan.map("m")["n"] = number
             plan.flush()
             client.agent("a").append(ops.set("/n", number))
-    until(lambda: client.verify_contexts("plan").equal)
+    until_sync(lambda: client.verify_contexts("plan").equal)
     page = tab.open(agent_path(client.namespace, "a", seq=2, show="knew"))
     row = point_of(page).get_by_role("listitem")
     expect(row).to_contain_text("changed since, now at #")

@@ -13,7 +13,8 @@ from playwright.sync_api import expect
 
 import tallystick.sync
 from tallystick import ops
-from tests.console.harness import COMMAND, DEADLINE_S, Console, until
+from tests.console.harness import COMMAND, DEADLINE_S, Console
+from tests.wait import until_sync
 
 WITHOUT_EXTRA = "import sys; sys.modules['nicegui'] = None; from tallystick_node.cli import main; main()"
 ONE_TAB = "from tallystick_node.console import limits; limits.TABS = 1; from tallystick_node.cli import main; main()"
@@ -65,7 +66,7 @@ def test_a_second_console_opens_a_folder_in_the_same_browser_and_ends_cleanly(ta
     ):
         client.agent("in-folder").append(ops.set("/n", 1))
         with Console(tmp_path / "agents", "--read-only", env={"BROWSER": str(program)}, open_browser=True) as second:
-            until(arguments.exists)
+            until_sync(arguments.exists)
             address = arguments.read_text().strip()
             file = Path(unquote(urlsplit(address).path))
             assert second.token not in address
@@ -95,5 +96,5 @@ def test_without_nodes_it_says_so_and_goes_on():
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         with Console(f"127.0.0.1:{silent.getsockname()[1]}", "--timeout", 0.1) as console:
-            until(lambda: "tallystick dev" in console.errors())
+            until_sync(lambda: "tallystick dev" in console.errors())
             assert console.stop() == 0

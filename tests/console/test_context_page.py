@@ -7,7 +7,8 @@ from playwright.sync_api import expect
 
 import tallystick.sync
 from tallystick_node.console import limits, paths
-from tests.console.harness import HOSTILE, HOSTILE_SHOWN, until
+from tests.console.harness import HOSTILE, HOSTILE_SHOWN
+from tests.wait import until_sync
 
 
 @pytest.fixture
@@ -200,6 +201,6 @@ def test_shows_any_content_as_text_and_large_content_in_parts(tab, client):
         plan.counter("n11").add(1000)
         plan.flush()
         expect(page.get_by_text("is read on request")).to_be_visible()
-        until(lambda: client.verify_contexts("plan").equal)
+        until_sync(lambda: client.verify_contexts("plan").equal)
         page.get_by_role("button", name="Read again").click()
         expect(root(page, "n11")).to_contain_text("1,012")

@@ -15,8 +15,7 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -25,16 +24,10 @@ from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 from dnslib.server import DNSLogger, DNSServer
 
 import tallystick
+from tests.wait import until_sync
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 WITHIN_S: Final = 120.0
-
-
-def wait(condition: Callable[[], object], what: str) -> None:
-    deadline_s = time.monotonic() + WITHIN_S
-    while not condition():
-        assert time.monotonic() < deadline_s, f"timed out waiting until {what}"
-        time.sleep(0.1)
 
 
 def documented(page: str, part: str) -> str:
@@ -192,7 +185,7 @@ with tallystick.sync.connect(sys.argv[1], namespace="default", timeout_s=100) as
 def load(network: Network, endpoints: str) -> Iterator[None]:
     """Write all the time. No write may fail, be lost, or be applied twice."""
     writer = Container(network, "writer", {}, {}).start("python", "-c", _WRITER, endpoints)
-    wait(lambda: "written" in writer.log.read_text(), "the writer writes")
+    until_sync(lambda: "written" in writer.log.read_text(), "the writer writes", within_s=WITHIN_S)
     yield
     writer.popen.terminate()
     writer.output()

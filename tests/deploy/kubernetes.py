@@ -11,7 +11,8 @@ from typing import Any, Final, TypeAlias
 
 import yaml
 
-from tests.deploy.containers import ROOT, Container, Network, connect, documented, wait
+from tests.deploy.containers import ROOT, WITHIN_S, Container, Network, connect, documented
+from tests.wait import until_sync
 
 MANIFESTS: Final = ROOT / "deploy" / "kubernetes"
 Manifest: TypeAlias = dict[str, Any]
@@ -100,11 +101,19 @@ class Kubernetes:
 
     def wait_ready(self) -> None:
         """Wait until all pods are ready, and make the clients' Service lead to them."""
-        wait(lambda: all(self.probe(ordinal, "readiness") for ordinal in self.pods), "all pods are ready")
+        until_sync(
+            lambda: all(self.probe(ordinal, "readiness") for ordinal in self.pods),
+            "all pods are ready",
+            within_s=WITHIN_S,
+        )
         self.network.names[f"tallystick.{self._domain}"] = [pod.address for pod in self.pods.values()]
 
     def wait_logged(self, event: str, *ordinals: int) -> None:
-        wait(lambda: all(self.pods[ordinal].main.events(event) for ordinal in ordinals), f"{ordinals} log {event}")
+        until_sync(
+            lambda: all(self.pods[ordinal].main.events(event) for ordinal in ordinals),
+            f"{ordinals} log {event}",
+            within_s=WITHIN_S,
+        )
 
     def exec_documented(self, part: str) -> str:
         """Run the page's `kubectl exec` command that contains `part`."""

@@ -12,7 +12,8 @@ import pytest
 import yaml
 
 from tallystick import ops
-from tests.deploy.containers import ROOT, WITHIN_S, Container, Network, connect, documented, wait
+from tests.deploy.containers import ROOT, WITHIN_S, Container, Network, connect, documented
+from tests.wait import until_sync
 
 
 def read_services(cluster_id: str = "") -> dict[str, Any]:
@@ -35,8 +36,14 @@ def up(network: Network, services: dict[str, Any]) -> dict[str, Container]:
         assert not is_healthy(node, services[name])
         network.names[name] = [node.address]
         node.main = node.start("tallystick", "serve")
-    wait(lambda: all(node.answers(7423, "/readyz") for node in nodes.values()), "all nodes are ready")
-    wait(lambda: all(is_healthy(node, services[name]) for name, node in nodes.items()), "all nodes are healthy")
+    until_sync(
+        lambda: all(node.answers(7423, "/readyz") for node in nodes.values()), "all nodes are ready", within_s=WITHIN_S
+    )
+    until_sync(
+        lambda: all(is_healthy(node, services[name]) for name, node in nodes.items()),
+        "all nodes are healthy",
+        within_s=WITHIN_S,
+    )
     return nodes
 
 

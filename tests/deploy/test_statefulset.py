@@ -11,8 +11,9 @@ import pytest
 
 from tallystick import ops
 from tallystick_node.peers.limits import FORM_AFTER_S, JOIN_RETRY_S
-from tests.deploy.containers import Container, Network, connect, documented, load, wait
+from tests.deploy.containers import WITHIN_S, Container, Network, connect, documented, load
 from tests.deploy.kubernetes import Kubernetes, render_own
+from tests.wait import until_sync
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -145,7 +146,9 @@ def test_scaling_to_five_back_to_three_and_up_again(cluster: Kubernetes) -> None
         cluster.exec_documented("member remove tallystick-3")
         cluster.delete(4)
         cluster.start(4)  # the kubelet restarts a removed node until the StatefulSet is scaled
-        wait(lambda: "no longer a member" in cluster.pods[4].main.log.read_text(), "it is refused")
+        until_sync(
+            lambda: "no longer a member" in cluster.pods[4].main.log.read_text(), "it is refused", within_s=WITHIN_S
+        )
         cluster.delete(3, 4, volume=True)
         assert cluster.voters() == [0, 1, 2]
         cluster.start(3)
@@ -164,7 +167,7 @@ def test_five_pods_replace_two_lost_volumes_in_turn_but_not_three(cluster: Kuber
         cluster.start(0, named=False)  # stays a learner, since the leader cannot send it the log
         cluster.wait_logged("cluster_joined", 0)
         cluster.start(1)
-        wait(lambda: cluster.probe(1, "liveness"), "it runs")
+        until_sync(lambda: cluster.probe(1, "liveness"), "it runs", within_s=WITHIN_S)
         time.sleep(6 * JOIN_RETRY_S)
         assert not cluster.pods[1].main.events("cluster_joined") or client.status().term > term
     cluster.publish(0)
@@ -204,8 +207,8 @@ def test_nodes_and_clients_keep_looking_up_a_missing_name(network: Network) -> N
     container.start("tallystick", "serve", "--node-id=a", "--data-folder=a", "--no-contexts", *addresses, *members)
     container.start("tallystick", "member", "list", "--endpoints=node.test:7420", "--timeout=600")
     # With the growing waits of gRPC, one channel sends fewer queries in the time that `wait` allows.
-    wait(lambda: network.misses.count("node.test") > 28, "the client has looked it up often")
-    wait(lambda: network.misses.count("peer.test") > 28, "the node has looked it up often")
+    until_sync(lambda: network.misses.count("node.test") > 28, "the client has looked it up often", within_s=WITHIN_S)
+    until_sync(lambda: network.misses.count("peer.test") > 28, "the node has looked it up often", within_s=WITHIN_S)
 
 
 def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
@@ -213,7 +216,7 @@ def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
     issue_certificates(cluster)
     s3 = Container(network, "s3", {}, {})
     s3.start("moto_server", "--host", s3.address, "--port", "9000")
-    wait(lambda: s3.answers(9000, "/"), "S3 answers")
+    until_sync(lambda: s3.answers(9000, "/"), "S3 answers", within_s=WITHIN_S)
     assert s3.answers(9000, "/agents", method="PUT")
     command = documented("kubernetes", "secret generic tallystick-s3")
     words = shlex.split(command.replace("https://s3.example.com", f"http://{s3.address}:9000"))
@@ -230,8 +233,10 @@ def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
     assert "plan" in cluster.pods[2].run("tallystick", "context", "list")
 
     cluster.start(7)  # the certificate does not name it
-    wait(
-        lambda: "does not contain the name" in str(cluster.pods[7].main.events("waiting_for_members")), "it is refused"
+    until_sync(
+        lambda: "does not contain the name" in str(cluster.pods[7].main.events("waiting_for_members")),
+        "it is refused",
+        within_s=WITHIN_S,
     )
     assert "tallystick-7" not in cluster.pods[0].run("tallystick", "member", "list", "--json")
 

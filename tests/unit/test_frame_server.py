@@ -12,6 +12,7 @@ from tallystick._rpc.frames import FrameConnection, open_frames
 from tallystick._rpc.silence import is_silent_by
 from tallystick_node import frame_server
 from tallystick_node.frame_server import FrameServer
+from tests.wait import until
 
 HOST = "127.0.0.1"
 LIMIT = 4 * 1024 * 1024
@@ -28,12 +29,6 @@ class End:
     def accept(self, connection):
         self.connection = connection
         connection.receive, connection.closed = self.frames.append, self.closed.set_result
-
-
-async def until(condition):
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 -- any condition
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture

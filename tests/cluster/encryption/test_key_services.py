@@ -23,6 +23,7 @@ from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.encryption import set_keys
 from tests.cluster.harness.planted import contains, files_with, new_secret
 from tests.support.key_services import AwsServer, VaultServer, softhsm  # noqa: F401 - a fixture
+from tests.wait import until
 
 # ruff: noqa: F811 - fixtures
 
@@ -85,9 +86,7 @@ async def _check_worker_lacks(cluster, credentials):
 async def _check_stops_while_waiting(cluster):
     node = cluster.nodes["a"]
     node.start()
-    async with asyncio.timeout(50):
-        while "waiting_for_key_service" not in cluster.log_tails():  # noqa: ASYNC110 - another process writes it
-            await asyncio.sleep(0.05)
+    await until(lambda: "waiting_for_key_service" in cluster.log_tails(), within_s=50)
     assert await cluster.stop("a") == 0
 
 

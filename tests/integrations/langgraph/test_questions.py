@@ -16,6 +16,7 @@ from langgraph.types import Command, interrupt
 
 from tallystick import Invalid, NotFound
 from tests.integrations.langgraph.graphs import Log, chain, say, thread
+from tests.wait import until
 
 
 def asks(value, **options):
@@ -139,9 +140,7 @@ def test_a_branch_that_is_resumed_ends_only_its_question(saver, blocking_client)
 async def test_waiting_fails_when_the_thread_is_deleted(async_saver, caplog):
     await chain(async_saver, ask=asks("?")).ainvoke({"log": []}, thread())
     waiting = asyncio.create_task(async_saver.await_for_answers(thread()))
-    async with asyncio.timeout(60):
-        while "tallystick answer" not in caplog.text:  # noqa: ASYNC110 - the log has no event
-            await asyncio.sleep(0.01)
+    await until(lambda: "tallystick answer" in caplog.text, within_s=60)
     await async_saver.adelete_thread("t")
     with pytest.raises(NotFound):
         await waiting

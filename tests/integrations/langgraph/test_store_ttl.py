@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 
 import pytest
 from langgraph.store.base import PutOp
@@ -13,6 +12,7 @@ from tallystick.integrations.langgraph.store_reads import heads
 from tallystick.integrations.langgraph.store_writes import KEPT_WRITES
 from tests.integrations.langgraph import store_fixtures
 from tests.integrations.langgraph.store_fixtures import keys
+from tests.wait import until_sync
 
 make_store, store, plain_client = store_fixtures.make_store, store_fixtures.store, store_fixtures.plain_client
 clock = store_fixtures.clock
@@ -23,13 +23,6 @@ PREFIX = "langgraph-store/"
 
 def living(store):
     return sorted(keys(store.search((), refresh_ttl=False, limit=1000)))
-
-
-def wait_until(condition):
-    ends_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < ends_s
-        time.sleep(0.02)
 
 
 def sweepers():
@@ -154,13 +147,13 @@ def test_the_sweeper_runs_until_it_is_stopped_or_the_store_is_closed(make_store,
             store.start_ttl_sweeper()
             assert len(sweepers()) == 1
             store.put(DOCS, "a", {})
-            wait_until(lambda: not list(plain_client.agents()))
+            until_sync(lambda: not list(plain_client.agents()))
             assert store.stop_ttl_sweeper()
             assert sweepers() == []
         with pytest.raises(ValueError, match="positive"):
             store.start_ttl_sweeper(-1)
         store.start_ttl_sweeper(60)
-    wait_until(lambda: not sweepers())
+    until_sync(lambda: not sweepers())
 
 
 def test_the_sweeper_continues_after_an_error(store, plain_client, caplog):
@@ -168,6 +161,6 @@ def test_the_sweeper_continues_after_an_error(store, plain_client, caplog):
     (agent,) = plain_client.agents()
     with plain_client.agent(agent.name).lease():
         store.start_ttl_sweeper(0.001)
-        wait_until(lambda: "a sweep of expired items failed" in caplog.text)
-    wait_until(lambda: not list(plain_client.agents()))
+        until_sync(lambda: "a sweep of expired items failed" in caplog.text)
+    until_sync(lambda: not list(plain_client.agents()))
     assert store.stop_ttl_sweeper()

@@ -15,6 +15,7 @@ from tallystick.integrations.mcp import _contexts, create_server
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.proxy import Proxy
 from tests.integrations.mcp.host import Host
+from tests.wait import until_sync
 
 
 class LinkedHost(Host):
@@ -63,13 +64,6 @@ def linked(cluster, client):
     addresses.close()
 
 
-def wait_until(condition):
-    deadline_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
-
-
 @pytest.mark.parametrize(
     ("tool", "arguments", "result"),
     [
@@ -86,7 +80,7 @@ def test_a_write_with_an_unknown_outcome_is_repeated_without_a_second_effect(
     before = list(agent.branches())
     with linked.losing_answers():
         lost = linked.error(tool, agent=name, **arguments)
-        wait_until(lambda: list(agent.branches()) != before)
+        until_sync(lambda: list(agent.branches()) != before)
     after = list(agent.branches())
     assert lost["error"] == "UNDECIDED" and "may have been applied" in lost["advice"]
     assert linked.until_success(tool, agent=name, **arguments, **lost["retry"]) == result
@@ -126,12 +120,12 @@ def test_an_edit_that_no_majority_confirms_is_undecided(cluster, linked, client,
     client.create_context(name)
     monkeypatch.setattr(_contexts, "_apply", apply_without_followers)
     try:
-        wait_until(is_sent)
+        until_sync(is_sent)
     finally:
         cluster.resume(*followers)
     assert errors[-1]["error"] == "UNDECIDED" and "read_context" in errors[-1]["advice"]
     cluster.wait_for_leader()
-    wait_until(lambda: linked.until_success("read_context", context=name)["value"] == {"n": 1})
+    until_sync(lambda: linked.until_success("read_context", context=name)["value"] == {"n": 1})
 
 
 def test_a_node_that_is_behind_does_not_hide_an_edit_of_this_server(cluster, linked, client, name):
@@ -143,7 +137,7 @@ def test_a_node_that_is_behind_does_not_hide_an_edit_of_this_server(cluster, lin
     behind = cluster.others(cluster.wait_for_leader())[0]
     with tallystick.sync.connect(cluster.endpoint(behind), namespace=client.namespace, pinned=True) as beside:
         cluster.wait_equal()
-        wait_until(lambda: beside.stored_context(name).to_json() == {"r": "old"})
+        until_sync(lambda: beside.stored_context(name).to_json() == {"r": "old"})
     cluster.partition([behind], cluster.others(behind))
     try:
         edit("new")
@@ -153,4 +147,4 @@ def test_a_node_that_is_behind_does_not_hide_an_edit_of_this_server(cluster, lin
     finally:
         cluster.heal()
     cluster.wait_equal()
-    wait_until(lambda: linked.outcome("read_context", context=name) == (False, {"value": {"r": "new"}}))
+    until_sync(lambda: linked.outcome("read_context", context=name) == (False, {"value": {"r": "new"}}))

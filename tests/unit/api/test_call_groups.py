@@ -12,7 +12,8 @@ from tallystick_node.api import limits
 from tallystick_node.api.call_dispatch import CallDispatch, Methods
 from tallystick_node.api.call_limit import CallLimit
 from tallystick_node.api.call_methods import Method, Together
-from tests.unit.client.rpc.call_server import Echo, group_key, until
+from tests.unit.client.rpc.call_server import Echo, group_key
+from tests.wait import until
 
 PATH = "/test.Echo/Group"
 

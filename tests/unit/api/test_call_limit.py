@@ -14,6 +14,7 @@ from tallystick._rpc.retry import failure_of
 from tallystick.errors import Overloaded, Reason
 from tallystick_node.api.call_limit import CallLimit
 from tallystick_node.api.server import _OPTIONS
+from tests.wait import until
 
 DEADLINE_S = 20.0
 MOST = 3
@@ -60,10 +61,8 @@ async def serving() -> AsyncIterator[tuple[Served, grpc.aio.Channel]]:
         await server.stop(0)
 
 
-async def until(served: Served, count: int) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while served.in_flight != count:  # noqa: ASYNC110 - nobody tells
-            await asyncio.sleep(0.01)
+async def wait_in_flight(served: Served, count: int) -> None:
+    await until(lambda: served.in_flight == count, within_s=DEADLINE_S)
 
 
 async def refused(call: Any) -> None:
@@ -82,16 +81,16 @@ async def test_calls_and_streams_are_counted_until_they_end() -> None:
         opened = stream(iter([b"s"]), timeout=DEADLINE_S)
         assert await opened.read() == b"s"
         calls = [wait(b"w", timeout=DEADLINE_S) for _ in range(MOST - 1)]
-        await until(served, MOST)
+        await wait_in_flight(served, MOST)
         await refused(wait(b"w" * 100_000, timeout=DEADLINE_S))
         opening = stream(timeout=DEADLINE_S)  # without requests: gRPC hides a refusal that overtakes one
         await refused(opening.read())
         asked = status(b"?", timeout=DEADLINE_S)
-        await until(served, MOST + 1)
+        await wait_in_flight(served, MOST + 1)
         opened.cancel()
-        await until(served, MOST)
+        await wait_in_flight(served, MOST)
         again = wait(b"a", timeout=DEADLINE_S)
-        await until(served, MOST + 1)
+        await wait_in_flight(served, MOST + 1)
         await refused(wait(b"w", timeout=DEADLINE_S))
         served.release.set()
         assert [await call for call in (*calls, asked, again)] == [b"w"] * (MOST - 1) + [b"?", b"a"]
@@ -102,7 +101,7 @@ async def test_all_that_come_at_once_are_served_or_told_when_to_come_again() -> 
     async with serving() as (served, channel):
         wait: Any = channel.unary_unary("/t/Wait")
         served_calls = [wait(b"w", timeout=DEADLINE_S) for _ in range(MOST)]
-        await until(served, MOST)
+        await wait_in_flight(served, MOST)
         await asyncio.gather(*(refused(wait(b"w", timeout=DEADLINE_S)) for _ in range(3000)))
         served.release.set()
         assert await asyncio.gather(*served_calls) == [b"w"] * MOST

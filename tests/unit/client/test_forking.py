@@ -6,14 +6,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tallystick._forking import ForkedProcess, start_forked
 from tallystick.testing.ports import FreeAddresses
+from tests.wait import until_sync
 
 WITHIN_S = 30.0
 _ADDRESSES = FreeAddresses()
@@ -30,16 +29,9 @@ def _serve(folder: Path, **environment: str) -> ForkedProcess:
     flags = ("--node-id=a", f"--data-folder={folder / 'a'}", "--no-contexts")
     addresses = (f"--client-address={next(_ADDRESSES)}", f"--peer-address={next(_ADDRESSES)}")
     process = _start(log, "serve", *flags, *addresses, **environment)
-    _until(lambda: "node started" in log.read_text() or process.poll() is not None)
+    until_sync(lambda: "node started" in log.read_text() or process.poll() is not None)
     assert process.poll() is None, log.read_text()
     return process
-
-
-def _until(look: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + WITHIN_S
-    while not look():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.01)
 
 
 def _is_stopped(process: ForkedProcess) -> bool:
@@ -56,11 +48,11 @@ def test_a_fork_is_a_run_of_the_command(tmp_path: Path) -> None:
 def test_it_is_stopped_frozen_and_killed(tmp_path: Path) -> None:
     process = _serve(tmp_path)
     process.send_signal(signal.SIGSTOP)
-    _until(lambda: _is_stopped(process))
+    until_sync(lambda: _is_stopped(process))
     with pytest.raises(subprocess.TimeoutExpired):
         process.wait(0.05)
     process.send_signal(signal.SIGCONT)
-    _until(lambda: not _is_stopped(process))
+    until_sync(lambda: not _is_stopped(process))
     process.send_signal(signal.SIGTERM)
     assert process.wait(WITHIN_S) == 0
     again = _serve(tmp_path)
@@ -104,7 +96,7 @@ sys.stdin.read()
         signal.pidfd_send_signal(watched, signal.SIGSTOP)
         starter.kill()
         starter.wait(WITHIN_S)
-        _until(lambda: not Path(f"/proc/{pid}").exists())
+        until_sync(lambda: not Path(f"/proc/{pid}").exists())
     finally:
         os.close(watched)
         starter.stdin.close()  # its fork ends

@@ -21,6 +21,7 @@ from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.streams import Incarnations
 from tallystick_node.real_host import RealHost
 from tests.unit.peers.helpers import DEADLINE_S, Recorder, linked, local, numbered, serving, watched_log
+from tests.wait import until
 
 NOWHERE = "127.0.0.1:1"
 
@@ -216,9 +217,7 @@ async def test_a_replaced_member_that_still_runs_is_cut_off_and_told() -> None:
             b.servicer.processes.follow(replaced, replaced)
             b.servicer.update(("a", "b"))
             await recorder.down("b")
-            async with asyncio.timeout(DEADLINE_S):
-                while links.refused_by(Refusal.REPLACED) != {"b"}:  # noqa: ASYNC110 - a property
-                    await asyncio.sleep(0.01)
+            await until(lambda: links.refused_by(Refusal.REPLACED) == {"b"}, within_s=DEADLINE_S)
 
 
 def test_processes_of_one_node() -> None:

@@ -40,6 +40,7 @@ from tests.unit.peers.helpers import (
     watched_log,
 )
 from tests.unit.peers.test_refusals import RawLink, dialled
+from tests.wait import until
 
 NOWHERE = "127.0.0.1:1"
 
@@ -221,9 +222,7 @@ async def test_a_ticket_ends_with_its_stream_and_so_does_the_connection(monkeypa
         await older.refused()
         port = b.servicer.frames_port
         assert port is not None
-        async with asyncio.timeout(DEADLINE_S):
-            while tickets[0] in port.server._tickets:  # noqa: ASYNC110 - nothing tells of it
-                await asyncio.sleep(0.01)
+        await until(lambda: tickets[0] not in port.server._tickets, within_s=DEADLINE_S)
         for connection, ticket in zip(connections, tickets, strict=True):
             await open_frames(connection, "127.0.0.1", b.tcp_port, ticket)
         await asyncio.wait_for(ended[0].wait(), DEADLINE_S)
@@ -253,9 +252,7 @@ async def test_who_gives_the_connection_up_unused_goes_on_over_grpc() -> None:
         port = b.servicer.frames_port
         assert port is not None
         connection.close()
-        async with asyncio.timeout(DEADLINE_S):
-            while port.server._connections:  # noqa: ASYNC110 - nothing tells of it
-                await asyncio.sleep(0.01)
+        await until(lambda: not port.server._connections, within_s=DEADLINE_S)
         await link.send(Frame(messages=[numbered(1)]))
         assert await b.recorder.got("a", 1) == [1]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +17,7 @@ from tallystick_node.real_host import RealHost
 from tallystick_node.snapshots.download import DownloadedSnapshot, Progress, SnapshotTimeouts, fetch_snapshot
 from tallystick_node.storage.encryption.data_keys import FileKey
 from tests.unit.peers.helpers import DEADLINE_S, local
+from tests.wait import until
 
 INDEX, TERM = 70, 3
 AMPLE = 1 << 30
@@ -66,13 +67,6 @@ class FolderSource:
     async def until_clear(self) -> None:
         """Wait until no copy is left."""
         await until(lambda: not list(self.folder.iterdir()))
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until a condition holds that nobody announces."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110  nothing tells of it
-            await asyncio.sleep(0.01)
 
 
 def parts_of(data: bytes, size_bytes: int = 1000) -> list[SnapshotPart]:

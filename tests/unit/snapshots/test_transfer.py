@@ -28,7 +28,8 @@ from tests.unit.peers.helpers import (
     serving,
     watched_log,
 )
-from tests.unit.snapshots.helpers import INDEX, TERM, FolderSource, asking, fetch, parts_of, telling, until
+from tests.unit.snapshots.helpers import INDEX, TERM, FolderSource, asking, fetch, parts_of, telling
+from tests.wait import until
 
 LARGE_BYTES = 20_000_000
 SHORT_S = 0.2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import time
 from pathlib import Path
 
 from tallystick_node.access.audit.files import numbered_files
@@ -12,9 +11,9 @@ from tallystick_node.access.audit.log import OK, AuditLog, open_audit
 from tallystick_node.access.audit.verify import verify_log
 from tallystick_node.access.identity import Identity
 from tallystick_node.config.values import NodeConfig
+from tests.wait import until_sync
 
 ANN = Identity("ann")
-WITHIN_S = 30.0
 
 
 def audit_of(data: Path, node_id="a", **settings) -> AuditLog:
@@ -32,7 +31,7 @@ def running(data: Path, node_id="a", **settings):
         yield audit
     finally:
         audit.close()
-        wait(lambda: not audit._thread.is_alive())
+        until_sync(lambda: not audit._thread.is_alive())
 
 
 def record(audit: AuditLog, *names: object) -> None:
@@ -65,10 +64,3 @@ def kinds(*folders: Path, heads=(), first_file=1) -> list[str]:
 
 def logged(caplog, event: str) -> list:
     return [each for each in caplog.records if getattr(each, "event", "") == event]
-
-
-def wait(condition) -> None:
-    deadline = time.monotonic() + WITHIN_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)

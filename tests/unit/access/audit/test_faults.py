@@ -16,7 +16,8 @@ from tallystick_node.access.audit import files, limits
 from tallystick_node.access.audit import log as audit_log
 from tallystick_node.access.audit.verify import verify_log
 from tests.cluster.harness.disk import fill, free, small_disk
-from tests.unit.access.audit.helpers import ANN, kinds, lines, logged, names, paths, record, run, running, wait
+from tests.unit.access.audit.helpers import ANN, kinds, lines, logged, names, paths, record, run, running
+from tests.wait import until_sync
 
 WRITER = """
 import itertools, pathlib, sys, time
@@ -133,7 +134,7 @@ def test_after_files_were_moved(tmp_path, move, is_stopped, caplog):
     folder, archive = tmp_path / "audit", tmp_path / "archive"
     with running(tmp_path) as audit:
         record(audit, "x")
-        wait(lambda: names(folder))
+        until_sync(lambda: names(folder))
         if not is_stopped:
             move(folder, archive)
             record(audit, "y")
@@ -150,7 +151,7 @@ def test_after_a_file_was_emptied_or_saved_by_an_editor(tmp_path, is_replaced):
     folder = tmp_path / "audit"
     with running(tmp_path) as audit:
         record(audit, "x")
-        wait(lambda: names(folder))
+        until_sync(lambda: names(folder))
         (path,) = paths(folder)
         copy = shutil.copy(path, tmp_path / "copy")
         copy.replace(path) if is_replaced else os.truncate(path, 0)
@@ -161,15 +162,15 @@ def test_after_a_file_was_emptied_or_saved_by_an_editor(tmp_path, is_replaced):
 def test_a_node_that_finds_another_in_its_new_folder_refuses_calls(tmp_path):
     folder = tmp_path / "logs"
     with running(tmp_path / "a", audit_folder=folder) as audit:
-        wait(lambda: audit._writer.synced.head.n == 2)
+        until_sync(lambda: audit._writer.synced.head.n == 2)
         folder.rename(tmp_path / "archive")
         with running(tmp_path / "b", "b", audit_folder=folder):
             record(audit, "x")
-            wait(lambda: audit.alarm == "its folder cannot be used")
+            until_sync(lambda: audit.alarm == "its folder cannot be used")
         wait_for_retries(audit)
         assert audit.alarm and names(folder) == []
         shutil.rmtree(folder)
-        wait(lambda: not audit.alarm)
+        until_sync(lambda: not audit.alarm)
     assert (names(folder), kinds(tmp_path / "archive", folder)) == (["x"], [])
 
 
@@ -177,7 +178,7 @@ def wait_for_retries(audit):
     """Return once the thread has made two more attempts."""
     attempts, turn = [], audit._turn
     audit._turn = lambda **options: (attempts.append(1), turn(**options))
-    wait(lambda: len(attempts) > 2)
+    until_sync(lambda: len(attempts) > 2)
 
 
 @pytest.mark.root
@@ -187,7 +188,7 @@ def test_a_full_disk_refuses_calls_and_loses_no_line(tmp_path, caplog):
         with running(data, audit_kept_bytes=1 << 20) as audit:
             fill(data)
             record(audit, *range(2000))
-            wait(lambda: audit.alarm)
+            until_sync(lambda: audit.alarm)
             for _ in range(3):
                 with pytest.raises(Unavailable, match="No space left") as refused:
                     audit.check()
@@ -195,7 +196,7 @@ def test_a_full_disk_refuses_calls_and_loses_no_line(tmp_path, caplog):
             assert refused.value.reason is Reason.AUDIT_FAILED
             assert kinds(folder) == []
             free(data)
-            wait(lambda: not audit.alarm)
+            until_sync(lambda: not audit.alarm)
             audit.check()
         assert (names(folder), kinds(folder)) == ([str(number) for number in range(2000)], [])
         assert counts(folder, "calls_refused") == 3
@@ -213,7 +214,7 @@ def test_a_start_and_a_stop_on_a_full_disk(tmp_path, caplog):
         assert [each.count for each in logged(caplog, "audit_lines_lost")] == [1]
         with running(data) as audit:
             free(data)
-            wait(lambda: not audit.alarm)
+            until_sync(lambda: not audit.alarm)
             record(audit, "x")
         assert (names(data / "audit"), kinds(data / "audit")) == (["x"], [])
 
@@ -224,7 +225,7 @@ def test_a_lower_limit_frees_a_full_disk(tmp_path):
         run(data, *range(6000))
         fill(data)
         with running(data, audit_kept_bytes=1 << 20) as audit:
-            wait(lambda: not audit.alarm)
+            until_sync(lambda: not audit.alarm)
         assert kinds(data / "audit") == []
 
 
@@ -238,14 +239,14 @@ def test_lines_of_a_failed_sync_are_written_again(tmp_path, monkeypatch):
 
     monkeypatch.setattr(files, "sync_data", sync)
     with running(tmp_path) as audit:
-        wait(lambda: audit._writer.synced.head.n == 2)
+        until_sync(lambda: audit._writer.synced.head.n == 2)
         is_failing.set()
         record(audit, "x")
-        wait(lambda: audit.alarm)
+        until_sync(lambda: audit.alarm)
         wait_for_retries(audit)
         assert audit.alarm
         is_failing.clear()
-        wait(lambda: not audit.alarm)
+        until_sync(lambda: not audit.alarm)
     assert (names(folder), kinds(folder)) == (["x"], [])
 
 
@@ -258,8 +259,8 @@ def test_a_part_of_a_write_is_removed_also_if_that_fails_at_first(tmp_path, monk
             failing.setattr(files, "_write_at", lambda fd, _, at: (os.pwrite(fd, b"?" * 5000, at), fail()))
             failing.setattr(files.LineFile, "_remove_leftover", fail)
             record(audit, "x")
-            wait(lambda: audit.alarm)
-        wait(lambda: not audit.alarm)
+            until_sync(lambda: audit.alarm)
+        until_sync(lambda: not audit.alarm)
     assert (names(tmp_path / "audit"), kinds(tmp_path / "audit"), len(paths(tmp_path / "audit"))) == (["x"], [], 1)
 
 
@@ -279,14 +280,14 @@ def test_a_full_queue_refuses_calls_and_counts_lines_beyond_it(tmp_path, hanging
     with running(tmp_path) as audit:
         works.clear()
         record(audit, "first")
-        wait(hangs.is_set)
+        until_sync(hangs.is_set)
         audit.check()
         record(audit, *range(40))
         with pytest.raises(Unavailable, match="too many lines"):
             audit.check()
         record(audit, *range(40, 100))
         works.set()
-        wait(lambda: not audit.alarm)
+        until_sync(lambda: not audit.alarm)
     written, lost = len(names(tmp_path / "audit")), counts(tmp_path / "audit", "lines_lost")
     assert written > 41 and lost > 0 and written + lost == 101
     assert [each.count for each in logged(caplog, "audit_lines_lost")] == [lost]
@@ -299,7 +300,7 @@ def test_a_disk_that_hangs_refuses_calls_and_does_not_hold_up_the_stop(tmp_path,
     with running(tmp_path) as audit:
         works.clear()
         record(audit, "x")
-        wait(lambda: hangs.is_set() and "has not answered" in audit.alarm)
+        until_sync(lambda: hangs.is_set() and "has not answered" in audit.alarm)
         record(audit, "y")
         audit.close()
         assert logged(caplog, "audit_lines_lost")
@@ -311,7 +312,7 @@ def test_a_bug_in_the_thread_refuses_calls(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(audit_log, "call_body", lambda _: 1 / 0)
     with running(tmp_path) as audit:
         record(audit, "x")
-        wait(lambda: audit.alarm)
+        until_sync(lambda: audit.alarm)
     assert logged(caplog, "audit_bug")
 
 

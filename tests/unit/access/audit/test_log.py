@@ -19,19 +19,8 @@ from tallystick_node.access.audit.verify import verify_log
 from tallystick_node.access.identity import Identity
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.storage.errors import DataFolderInUseError, StorageError, UnknownFormatError, WrongDataFolderError
-from tests.unit.access.audit.helpers import (
-    ANN,
-    audit_of,
-    kinds,
-    lines,
-    logged,
-    names,
-    paths,
-    record,
-    run,
-    running,
-    wait,
-)
+from tests.unit.access.audit.helpers import ANN, audit_of, kinds, lines, logged, names, paths, record, run, running
+from tests.wait import until_sync
 
 
 def calls(data):
@@ -169,8 +158,8 @@ def test_lines_are_written_and_synced_without_a_stop(tmp_path, monkeypatch):
     with running(tmp_path) as audit:
         for name in "xy":
             record(audit, name)
-            wait(lambda name=name: name in names(tmp_path / "audit"))
-            wait(lambda: synced[-1] == paths(tmp_path / "audit")[0].stat().st_size)
+            until_sync(lambda name=name: name in names(tmp_path / "audit"))
+            until_sync(lambda: synced[-1] == paths(tmp_path / "audit")[0].stat().st_size)
 
 
 def test_the_head_is_logged_regularly_and_at_the_stop_at_every_level(tmp_path, monkeypatch, caplog):
@@ -178,7 +167,7 @@ def test_the_head_is_logged_regularly_and_at_the_stop_at_every_level(tmp_path, m
     monkeypatch.setattr(limits, "HEAD_EVERY_S", 0.05)
     with running(tmp_path) as audit:
         record(audit, "x")
-        wait(lambda: [each.n for each in logged(caplog, "audit_head")].count(3) > 1)
+        until_sync(lambda: [each.n for each in logged(caplog, "audit_head")].count(3) > 1)
     heads = logged(caplog, "audit_head")
     assert (heads[-1].head, heads[-1].file) == (lines(tmp_path / "audit")[-1]["h"], "audit-00000001.jsonl")
     assert verify_log([tmp_path / "audit"], {each.head for each in heads}).proven_n == 4

@@ -11,7 +11,8 @@ from tallystick import Client, QuotaExceeded, Reason
 from tallystick.contexts import Change, ChangeKind
 from tallystick.contexts.lib0 import read_state_vector
 from tests.unit.client.contexts.fake_node import Shared, served
-from tests.unit.client.contexts.test_sync_link import Other, shows, until
+from tests.unit.client.contexts.test_sync_link import Other, shows
+from tests.wait import until
 
 
 @pytest.fixture

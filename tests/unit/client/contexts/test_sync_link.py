@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from tallystick.contexts import Change, Refusal, store
 from tallystick.contexts import context as context_module
 from tallystick.v1 import context_pb2
 from tests.unit.client.contexts.fake_node import DEADLINE_S, Shared, served
+from tests.wait import until
 
 
 @pytest.fixture
@@ -26,12 +27,6 @@ def shared() -> Shared:
 async def client(shared: Shared) -> AsyncIterator[Client]:
     async with served(shared) as client:
         yield client
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 - inner states of a link tell nobody
-            await asyncio.sleep(0.001)
 
 
 class Other:

@@ -30,6 +30,7 @@ from tallystick.outbox.stored_entries import StoredEntries
 from tallystick.schemas.known_schemas import KnownSchemas
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.v1 import state_pb2
+from tests.wait import until
 
 DEADLINE_S = 20.0
 
@@ -194,11 +195,6 @@ async def test_what_is_sent_when_its_caller_is_cancelled_comes_home(tmp_path: Pa
         log.gate.set()
         await until(lambda: not box.queued)
         assert box.seq == log.seq == 1
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - what an outbox does behind its caller's back tells nobody
-        await asyncio.sleep(0.001)
 
 
 async def test_a_refusal_in_the_middle_is_seen_though_something_is_added_meanwhile(

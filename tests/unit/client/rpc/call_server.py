@@ -20,6 +20,7 @@ from tallystick_node.api.call_limit import CallLimit
 from tallystick_node.api.call_methods import Method, Together
 from tallystick_node.api.call_stream import CallServicer
 from tallystick_node.api.calls import Context, abort
+from tests.wait import until
 
 TIMEOUT_S = 20.0
 
@@ -63,12 +64,6 @@ class Echo:
 def group_key(request: bytes, client: object) -> object:
     """Requests that begin with "own" are not combined with those of other clients."""
     return (client, b"own") if request.startswith(b"own") else request[:1] or None
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110 - the service cannot tell
-            await asyncio.sleep(0.005)
 
 
 @asynccontextmanager

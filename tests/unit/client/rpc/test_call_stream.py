@@ -15,7 +15,8 @@ from tallystick.errors import NotFound, Overloaded, Reason
 from tallystick.v1 import calls_pb2
 from tallystick_node.api import limits
 from tests.unit.client.rpc import call_server
-from tests.unit.client.rpc.call_server import TIMEOUT_S, until
+from tests.unit.client.rpc.call_server import TIMEOUT_S
+from tests.wait import until
 
 
 @pytest.fixture(params=["stream", "tcp"])

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tests.unit.contexts.worker.fake_worker import STORED
+from tests.wait import until
 
 COMMAND: Final = (sys.executable, "-m", "tests.unit.contexts.worker.fake_worker")
 GUID: Final = b"0123456789abcdef"
@@ -44,20 +45,6 @@ def stored(folder: Path) -> list[bytes]:
     path = folder / STORED
     lines = path.read_text(encoding="ascii").splitlines() if path.exists() else []
     return [bytes.fromhex(line.split(" ")[1]) for line in lines]
-
-
-async def until(is_so: Callable[[], bool], what: str) -> None:
-    """Waits for a condition.
-
-    Raises:
-        AssertionError: it did not become true within `WITHIN_S`.
-    """
-    try:
-        async with asyncio.timeout(WITHIN_S):
-            while not is_so():  # noqa: ASYNC110 - what is looked at has no event
-                await asyncio.sleep(0.005)
-    except TimeoutError:
-        raise AssertionError(f"not within {WITHIN_S:g} s: {what}") from None
 
 
 @contextlib.asynccontextmanager

@@ -23,7 +23,7 @@ from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.encryption.encrypted_file import decrypt
 from tallystick_node.storage.encryption.errors import KeyringMissingError
-from tests.unit.contexts.worker.helpers import WITHIN_S, merge, running, until
+from tests.unit.contexts.worker.helpers import WITHIN_S, merge, running
 from tests.unit.contexts.worker.test_with_documents import answered, edit, whole
 from tests.unit.storage.encryption.database_helpers import (
     BOTH,
@@ -34,6 +34,7 @@ from tests.unit.storage.encryption.database_helpers import (
     crashed_database,
     files_with_plain_text,
 )
+from tests.wait import until
 
 
 async def test_documents_and_their_copy_are_encrypted_also_after_a_crash(tmp_path, monkeypatch):

@@ -17,7 +17,8 @@ from tallystick_node.contexts.limits import WORKER_REQUESTS
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 from tests.unit.contexts.worker.fake_worker import BAD_DOCUMENT, DAMAGED, DATA_BYTES, NEWER
-from tests.unit.contexts.worker.helpers import GUID, WITHIN_S, diff, merge, running, stored, until
+from tests.unit.contexts.worker.helpers import GUID, WITHIN_S, diff, merge, running, stored
+from tests.wait import until
 
 
 async def up_again(supervisor: Supervisor, starts: int) -> None:

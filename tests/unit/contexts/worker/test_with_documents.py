@@ -20,7 +20,8 @@ from tallystick_node.contexts.limits import FIRST_WRITER
 from tallystick_node.contexts.worker.main import LOCK_NAME
 from tallystick_node.contexts.worker.supervisor import COMMAND as REAL
 from tallystick_node.contexts.worker.supervisor import Supervisor
-from tests.unit.contexts.worker.helpers import COMMAND, GUID, NOW_MS, WITHIN_S, diff, running, until
+from tests.unit.contexts.worker.helpers import COMMAND, GUID, NOW_MS, WITHIN_S, diff, running
+from tests.wait import until
 
 KILLER: Final = bytes.fromhex("0103080001010161ffffffff0f08010161017e08010161017e00")
 """26 bytes that end a process in which pycrdt merges and reads them."""

@@ -6,7 +6,6 @@ import shutil
 import sqlite3
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -20,6 +19,7 @@ from tallystick_node.storage.state.export import ExportStoppedError
 from tallystick_node.storage.state.install import EXPORT_PREFIX
 from tallystick_node.storage.state.queries import Head
 from tests.unit.storage.state.helpers import append, apply_each, rows_digest, set_op, target
+from tests.wait import until_sync
 
 DEADLINE_S = 60
 LARGE = '"' + "x" * 30_000 + '"'
@@ -39,13 +39,6 @@ def database(tmp_path: Path) -> Iterator[Database]:
     grow(opened, 60)  # more than one step
     yield opened
     opened.close()
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline_s
-        threading.Event().wait(0.001)
 
 
 class Gate:
@@ -139,7 +132,7 @@ def test_holding_off_stops_a_copy(database: Database, tmp_path: Path, gate: Gate
     copying = threads.submit(database.export, tmp_path / "copy")
     assert gate.arrived.wait(DEADLINE_S)
     holding = threads.submit(database.pause_and_wait)
-    until(lambda: database._others._held_off)
+    until_sync(lambda: database._others._held_off)
     assert not holding.done()
     gate.let_go.set()
     holding.result(DEADLINE_S)
@@ -175,7 +168,7 @@ def test_a_file_is_replaced_only_once_a_checkpoint_is_done(
         checkpointing = threads.submit(database.checkpoint)
         assert arrived.wait(DEADLINE_S)
         holding = threads.submit(database.pause_and_wait)
-        until(lambda: database._others._held_off)
+        until_sync(lambda: database._others._held_off)
         assert not holding.done()
         let_go.set()
         checkpointing.result(DEADLINE_S)

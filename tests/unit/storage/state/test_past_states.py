@@ -17,6 +17,7 @@ from tallystick_node.storage.state import past_states
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
 from tests.unit.storage.state.helpers import append, apply_each, delete_agent, set_op, target
+from tests.wait import until
 
 DEADLINE_S = 60
 STEPS = 12
@@ -30,12 +31,6 @@ def database(tmp_path: Path) -> Iterator[Database]:
         apply_each(opened, append([set_op(f"/k{number}", f'"{"x" * 40_000}"')]))
     yield opened
     opened.close()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 - a thread brings it about
-            await asyncio.sleep(0.001)
 
 
 class Gate:
