@@ -1,4 +1,7 @@
-"""`make test-wheel`: a new environment with the wheel alone runs the README's program, also after `kill -9`."""
+"""`make test-wheel`: a new environment with the wheel alone runs the README's program, also after `kill -9`.
+
+`tests/cluster/smoke/test_readme.py` runs the same check in the development environment.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,25 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 
+from tests.cluster.harness.docs import blocks
+from tests.cluster.harness.folder import PROGRAM_S, Store
+
 ROOT = Path(__file__).resolve().parent.parent
-ENVIRONMENT = {"PYTHONUNBUFFERED": "1"}
+PAUSE = "time.sleep(1)"
+KILLING_PRINT = """\
+import builtins, os, signal, sys
+
+def print(line):
+    builtins.print(line, flush=True)
+    if line.startswith(tuple(sys.argv[1:])):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+"""
+"""Precedes the program, so that SIGKILL hits it exactly at the line that its argument names, under any load."""
 
 
 def install(folder: Path) -> Path:
@@ -21,29 +39,45 @@ def install(folder: Path) -> Path:
     return folder / "venv" / "bin"
 
 
-def check(folder: Path, programs: Path) -> None:
-    def run(program: str, *words: str) -> str:
-        return subprocess.check_output(
-            [programs / program, *words], cwd=folder, env=ENVIRONMENT, text=True, timeout=120
-        )
+def readme_program() -> str:
+    """Return the text of the program that the README shows."""
+    (program,) = (block.text for block in blocks("README.md") if block.language == "python")
+    return program
 
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    (folder / "support.py").write_text(readme.partition("```python\n")[2].partition("```")[0], encoding="utf-8")
-    with subprocess.Popen(
-        [programs / "python", "support.py"], cwd=folder, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True
-    ) as first:
-        sent = first.stdout.readline()
-        first.kill()
-        sent += first.stdout.read()
-    assert first.returncode == -signal.SIGKILL
-    lines = (sent + run("python", "support.py")).splitlines()
-    assert [line.partition(":")[0] for line in sorted(set(lines))] == ["to ticket 1", "to ticket 2"], lines
-    assert len(lines) <= 3, "only the interrupted call is repeated, with its effect key"
-    assert run("python", "support.py") == ""
-    assert "once::answer:2" in run("tallystick", "agent", "steps", "support", "--json", "--endpoints", "./agents")
+
+def check(folder: Path, programs: Path, environment: Mapping[str, str]) -> None:
+    """Kill the README's program while it sends its second answer, and check what the next two starts do.
+
+    Args:
+        folder: an empty folder, in which the program runs.
+        programs: the folder that has `python` and `tallystick`.
+        environment: all environment variables that they get.
+    """
+
+    def run(program: str, *words: str, code: int = 0) -> list[str]:
+        done = subprocess.run(
+            [programs / program, *words], cwd=folder, env=environment, capture_output=True, text=True, timeout=PROGRAM_S
+        )
+        assert done.returncode == code, f"{done.stdout}\n{done.stderr}\n{store.log()}"
+        return done.stdout.splitlines()
+
+    text = readme_program()
+    assert PAUSE in text, "The program needs a pause in which a reader can kill it."
+    (folder / "support.py").write_text(KILLING_PRINT + text.replace(PAUSE, "time.sleep(0)"), encoding="utf-8")
+    with closing(Store(folder / "agents")) as store:
+        before = run("python", "support.py", "sent to ticket 2", code=-signal.SIGKILL)
+        after = run("python", "support.py")
+        assert after[0] == before[-1], "The interrupted call is repeated first, with the same effect key."
+        lines = before + after[1:]
+        assert len(lines) == len(set(lines)) == 8, f"Each other step runs once: {lines}"
+        assert [line.partition(":")[0] for line in lines[1::2]] == [f"sent to ticket {n}" for n in (1, 2, 3, 4)], lines
+        assert len({line.partition("(key ")[2] for line in lines[1::2]}) == 4, f"Each ticket has its own key: {lines}"
+        assert run("python", "support.py") == []
+        steps = run("tallystick", "agent", "steps", "support", "--json", "--endpoints", "./agents")
+        assert "once::answer:2" in "".join(steps)
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        check(Path(temporary), install(Path(temporary)))
+        check(Path(temporary), install(Path(temporary)), {})
     print("the wheel alone runs the program of the README")

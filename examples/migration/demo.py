@@ -1,4 +1,4 @@
-"""A migration that survives kill -9: `make demo`, or `python examples/migration/demo.py --source FOLDER`.
+"""A migration that survives kill -9: `make demo-cluster`, or `python examples/migration/demo.py --source FOLDER`.
 
 Three nodes, an agent that copies files and a standby agent run as real processes. The leader is killed during one
 batch, and the agent during another. The result is then verified; exit code 0 means that all checks passed.

@@ -1,4 +1,4 @@
-"""Lease takeover and offline work: part 3 of `make demo`, or `python examples/owners/demo.py`.
+"""Lease takeover and offline work: part 3 of `make demo-cluster`, or `python examples/owners/demo.py`.
 
 On three real nodes, a payer pays invoices under a lease and is paused with SIGSTOP. A second payer takes over, and the
 first is resumed. Then a scout and its node are partitioned from the majority. The scout works offline while another

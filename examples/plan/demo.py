@@ -1,4 +1,4 @@
-"""Three agents edit one plan through a partition: part 2 of `make demo`, or `python examples/plan/demo.py`.
+"""Three agents edit one plan through a partition: part 2 of `make demo-cluster`, or `python examples/plan/demo.py`.
 
 Ann, Bob and Cleo are each connected to one of three real nodes. Ann adds files to a board; Bob and Cleo count their
 lines. Then Ann and her node are partitioned from the others, and both sides keep planning. After the partition heals,

@@ -5,8 +5,9 @@ Rules of the pages:
   page, and no others. A block with `file=NAME` is a program that readers save.
 - In a `console` block, the commands in `RUN`, `$ tallystick member list|transfer-leadership`, `$ python NAME`,
   `$ pytest NAME` and `$ pytest -n N examples/NAME` run; of `serve`, `dev` and the other `member` commands the
-  arguments are checked, of `curl` the address; `$ make` has to name a target, `$ pip install` an extra. Anything else
-  is refused here, so that nothing is left untried.
+  arguments are checked, of `curl` the address; `$ make` has to name a target, `$ pip install` a clone or the
+  placeholder of the git URL, with an extra that exists or with none. Anything else is refused here, so that nothing is
+  left untried.
 - A `js` block joins with the stock Yjs client: its address has to be one; `test_yjs` runs such clients.
 - A `toml` block is a node's configuration; the `TALLYSTICK_` variables of an `sh` block have to exist.
 """
@@ -38,6 +39,7 @@ from tallystick_node.web.server import room_of
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTED_ENDPOINTS: Final = "127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440"
+GIT_URL: Final = "git+https://HOST/OWNER/tallystick.git"
 ENCRYPTION_PAGE: Final = "docs/operations/encryption.md"
 """Its commands need a stopped node: `test_encryption_page.py` runs them."""
 PROGRAM_S: Final = 30.0
@@ -194,9 +196,10 @@ class Reader:
             case ["pytest", "-n", count, folder] if folder.startswith("examples/"):
                 options = ("-p", "no:cacheprovider", "-n", count, str(ROOT / folder))
                 await self.command(sys.executable, "-m", "pytest", *options, within_s=EXAMPLE_TESTS_S)
-            case ["pip", "install", extra]:
+            case ["pip", "install", source]:
                 extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-                assert extra in {f".[{name}]" for name in extras}
+                with_extra = {form for name in extras for form in (f".[{name}]", f"tallystick[{name}] @ {GIT_URL}")}
+                assert source in {"/path/to/clone", GIT_URL, *with_extra}
             case ["make", target]:
                 assert re.search(rf"^{target}:", (ROOT / "Makefile").read_text(), re.MULTILINE)
             case _:

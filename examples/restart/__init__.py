@@ -1,0 +1,1 @@
+"""The program of the README is killed and continues: `make demo`."""
