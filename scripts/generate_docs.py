@@ -53,7 +53,9 @@ which may change), `metadata` (details by name, all strings) and `advice` (what 
 
 _LIMITS_HEAD: Final = """# Limits
 
-A request that exceeds a limit is refused with the name of the limit. Nothing is shortened.
+A request that exceeds a limit is refused, and nothing is shortened. If a field is too large, the error names the field
+and the value of the limit, as in "cause has 2000 bytes, the limit is 1024". The names in these tables are those of
+constants in the source.
 
 ## Agents
 Limits marked *Fixed* are part of the log format and change only with it. The others may be raised in later releases.
