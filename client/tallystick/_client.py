@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from pathlib import Path
@@ -414,9 +415,13 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
     async def close(self) -> None:
         """Close all connections. Calls in progress fail: reads with `Unavailable`, writes with `Undecided`.
 
-        Before that, it waits up to 1 s for clean-up requests of cancelled calls, such as the release of a lease.
+        Before that, it waits up to 1 s for clean-up requests of cancelled calls, such as the release of a lease. If
+        the caller is cancelled, closing finishes in the background.
         """
         self._calls.use_loop()
+        await asyncio.shield(self._close())
+
+    async def _close(self) -> None:
         await self._calls.background.close()
         self._calls.closed = True
         await self._calls.endpoints.close()

@@ -423,7 +423,8 @@ class SyncClient:
     def close(self) -> None:
         """Close all connections. Calls in progress fail: reads with `Unavailable`, writes with `Undecided`.
 
-        Before that, it waits up to 1 s for clean-up requests of cancelled calls, such as the release of a lease.
+        Before that, it waits up to 1 s for clean-up requests of cancelled calls, such as the release of a lease. If
+        the caller is cancelled, closing finishes in the background.
         """
         self._portal.close(self._inner.close)
 
@@ -1515,6 +1516,8 @@ class SyncAgent:
         Entering the block acquires the lease, which is renewed in the background and released at the end. Within the
         block all writes of this object, streams included, carry the lease's epoch; writes of others are refused as
         `StaleOwner`. The agent need not exist yet. Reads need no lease.
+
+        A task that is cancelled, even while it enters or leaves the block, does not keep the lease.
 
         Args:
             ttl_s: how long the lease lasts without a renewal, 1 to 3600 s; choose more than the longest pause of the
@@ -2865,7 +2868,8 @@ class SyncLease:
     def release(self, *, is_done: bool = False, timeout_s: float | None = None) -> None:
         """Release the lease, so that others need not wait until it expires. Leaving the block does this too.
 
-        From this call on, writes carry no lease, whatever the node answers.
+        From this call on, writes carry no lease, whatever the node answers. If the caller is cancelled, the release
+        finishes in the background.
 
         Args:
             is_done: the agent's work is done, so supervisors that wait for the lease do not run the agent again.
@@ -4445,7 +4449,8 @@ class SyncClaim:
     def release(self, *, timeout_s: float | None = None) -> bool:
         """Release the claim, so that others need not wait for its end. Return False if it was not held any more.
 
-        This client treats the claim as released from the call on, whatever the result.
+        This client treats the claim as released from the call on, whatever the result. If the caller is cancelled, the
+        release finishes in the background.
 
         Raises:
             Unavailable: no majority answers; others can claim the task when the claim expires.

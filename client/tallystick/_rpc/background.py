@@ -1,10 +1,12 @@
 """Finish requests whose caller was cancelled, and undo their effect.
 
 A request that acquires something, such as a lease, may be committed after its caller was cancelled, and even after a
-later release. So it runs to its end, and its answer shows what to release.
+later release. So it runs to its end, and its answer shows what to release. A request that gives something back
+runs to its end too, or others would wait until that expires.
 
 - At most `MOST` requests finish in the background. The caller of a further one waits for its end.
 - Each has `END_S` seconds. What is not released by then expires, as if the program had died.
+- What must not overtake them waits `SETTLE_S` for those of its agent.
 - Closing the client waits `CLOSE_S` for them.
 """
 
@@ -28,14 +30,24 @@ END_S: Final = 10.0
 CLOSE_S: Final = 1.0
 """How long closing the client waits for these requests."""
 
+SETTLE_S: Final = 1.0
+"""How long a later request of the same agent waits for them."""
+
+_UNWIND_TURNS: Final = 16
+"""Turns of the event loop in which a cancelled task gets to the next thing that it gives back."""
+
 
 class Background:
     """The requests of one client that finish in the background."""
 
     def __init__(self) -> None:
-        self._ending: set[asyncio.Task[None]] = set()
+        self._ending: dict[asyncio.Task[None], str] = {}
+        """Requests whose caller was cancelled, with the names of their agents."""
+        self._giving_back: set[asyncio.Task[object]] = set()
 
-    async def finish(self, request: Coroutine[object, object, T], give_back: Callable[[T], Awaitable[object]]) -> T:
+    async def finish(
+        self, request: Coroutine[object, object, T], give_back: Callable[[T], Awaitable[object]], agent: str = ""
+    ) -> T:
         """Return the answer of a request that acquires something.
 
         Example:
@@ -43,31 +55,59 @@ class Background:
 
         Args:
             give_back: called with the answer if the caller was cancelled. Errors of it are ignored.
+            agent: the request follows those of this agent's cancelled callers, which may give back the same thing.
         """
-        task = asyncio.ensure_future(request)
+        try:
+            await self.settle(agent)
+        except BaseException:
+            request.close()
+            raise
+        return await self._answer(asyncio.create_task(request), give_back, agent)
+
+    async def complete(self, request: Coroutine[object, object, T], agent: str = "") -> T:
+        """Return the answer of a request that gives something back. It continues if the caller is cancelled."""
+        task = asyncio.create_task(request)
+        self._giving_back.add(task)
+        task.add_done_callback(self._giving_back.discard)
+        return await self._answer(task, None, agent)
+
+    async def settle(self, agent: str) -> None:
+        """Wait briefly for the requests of this agent whose callers were cancelled."""
+        if agent and (earlier := [task for task, name in self._ending.items() if name == agent]):
+            await asyncio.wait(earlier, timeout=SETTLE_S)
+
+    async def close(self) -> None:
+        """Wait briefly for the requests, also for those of tasks that were only just cancelled, and cancel the rest."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                while True:
+                    for _ in range(_UNWIND_TURNS):
+                        await asyncio.sleep(0)
+                    if not self._ending and not self._giving_back:
+                        return
+                    await asyncio.wait((*self._ending, *self._giving_back))
+        for task in self._ending:
+            task.cancel()
+
+    async def _answer(self, task: asyncio.Task[T], give_back: Callable[[T], Awaitable[object]] | None, agent: str) -> T:
         try:
             return await asyncio.shield(task)
         except asyncio.CancelledError:
             if not task.cancelled():
-                await self._end(asyncio.create_task(_end(task, give_back)))
+                await self._end(asyncio.create_task(_end(task, give_back)), agent)
             raise
 
-    async def close(self) -> None:
-        """Wait briefly for the requests, and cancel the rest."""
-        if self._ending:
-            _, late = await asyncio.wait(self._ending, timeout=CLOSE_S)
-            for task in late:
-                task.cancel()
-
-    async def _end(self, ending: asyncio.Task[None]) -> None:
+    async def _end(self, ending: asyncio.Task[None], agent: str) -> None:
         has_capacity = len(self._ending) < MOST
-        self._ending.add(ending)
-        ending.add_done_callback(self._ending.discard)
+        self._ending[ending] = agent
+        ending.add_done_callback(self._ending.pop)
         if not has_capacity:
             await asyncio.wait((ending,))
 
 
-async def _end(task: asyncio.Future[T], give_back: Callable[[T], Awaitable[object]]) -> None:
+async def _end(task: asyncio.Future[T], give_back: Callable[[T], Awaitable[object]] | None) -> None:
     with suppress(TallystickError, TimeoutError):
         async with asyncio.timeout(END_S):
-            await give_back(await task)
+            answer = await task
+            if give_back is not None:
+                await give_back(answer)

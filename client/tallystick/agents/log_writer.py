@@ -344,9 +344,8 @@ class LogWriter(LogReader):
             self._steps.retries.remove(name)
             on_failed = "retry"
         wanted = None if change is None else StepChange(change, schema_version, expected_seq)
-        rules = StepPolicy(
-            on_ambiguous, on_failed, cause, timeout_s, self._calls.background, wanted, self._fence.renewed_while_blocked
-        )
+        background, block = self._calls.background, self._fence.renewed_while_blocked
+        rules = StepPolicy(on_ambiguous, on_failed, cause, timeout_s, background, self.name, wanted, block)
         key = (self._ref.namespace, self.name, self.branch, name)
         async with self._calls.running_steps.hold(key):
             result, has_run = await run_step(self._steps, name, effect, args, rules)
@@ -384,6 +383,8 @@ class LogWriter(LogReader):
         Entering the block acquires the lease, which is renewed in the background and released at the end. Within the
         block all writes of this object, streams included, carry the lease's epoch; writes of others are refused as
         `StaleOwner`. The agent need not exist yet. Reads need no lease.
+
+        A task that is cancelled, even while it enters or leaves the block, does not keep the lease.
 
         Args:
             ttl_s: how long the lease lasts without a renewal, 1 to 3600 s; choose more than the longest pause of the

@@ -149,9 +149,12 @@ class Supervisor:
         self._stopping.set()
 
     async def stop(self) -> None:
-        """Cancel the programs, wait for them to end (at most `grace_s`), and release their leases."""
+        """Cancel the programs, wait for them to end (at most `grace_s`), and release their leases.
+
+        If the caller is cancelled, that continues in the background.
+        """
         self._stopping.set()
-        await self.wait()
+        await self._client._calls.background.complete(self.wait())  # noqa: SLF001 - so that closing the client waits
 
     async def wait(self) -> None:
         """Wait until every agent is done, stopped or failed."""

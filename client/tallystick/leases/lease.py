@@ -5,6 +5,7 @@
   counts from the commit, which is later, so the lease never ends there before it ends here.
 - Properties may be read from any thread; everything else belongs to the event loop's thread.
 - A lost lease stays lost. Acquire a new one, then read the state again.
+- A cancelled caller leaves nothing held: acquiring and releasing both finish in the background.
 - A client that waits for a lease watches it instead of polling.
 """
 
@@ -100,8 +101,11 @@ class Lease:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with suppress(TallystickError):  # it expires by itself
-            await self.release(timeout_s=min(self._calls.timeout_s, RELEASE_TIMEOUT_S))
+        try:
+            await self._calls.background.settle(self._ref.agent)  # a cancelled step or turn ends under this lease
+        finally:
+            with suppress(TallystickError):  # it expires by itself
+                await self.release(timeout_s=min(self._calls.timeout_s, RELEASE_TIMEOUT_S))
 
     def __repr__(self) -> str:
         return f"Lease({self._ref.agent!r}, epoch={self._info.epoch if self._info else 0}, is_held={self.is_held})"
@@ -191,7 +195,8 @@ class Lease:
     async def release(self, *, is_done: bool = False, timeout_s: float | None = None) -> None:
         """Release the lease, so that others need not wait until it expires. Leaving the block does this too.
 
-        From this call on, writes carry no lease, whatever the node answers.
+        From this call on, writes carry no lease, whatever the node answers. If the caller is cancelled, the release
+        finishes in the background.
 
         Args:
             is_done: the agent's work is done, so supervisors that wait for the lease do not run the agent again.
@@ -203,13 +208,15 @@ class Lease:
             return
         self._over.set()
         self._fence.leave(self)
-        if self._keeping is None:
-            return
-        self._keeping.cancel()
-        await asyncio.wait((self._keeping,))
-        self._keeping = None
+        keeping, self._keeping = self._keeping, None
+        if keeping is not None:
+            keeping.cancel()
+            await self._calls.background.complete(self._release(keeping, is_done, timeout_s), self._ref.agent)
+
+    async def _release(self, keeping: asyncio.Task[None], is_done: bool, timeout_s: float | None) -> None:
         request = lease_pb2.ReleaseLeaseRequest(agent=self._ref, epoch=self.epoch, actor=self._actor, is_done=is_done)
         try:
+            await asyncio.wait((keeping,))
             answer = await self._calls.write(
                 lambda node: node.leases.ReleaseLease, request, key="", timeout_s=timeout_s
             )
@@ -249,13 +256,14 @@ class Lease:
             actor=self._actor,
             seen_epoch=self.seen_epoch or 0,
         )
+        await self._calls.background.settle(self._ref.agent)  # an earlier release may unlock the same holder name
         if self._calls.holders is not None:  # before it has the lease, so that it never seems dead
             self._calls.holders.add(self._holder)
         while True:
             sent_s = clock()
             asked = self._calls.write(lambda node: node.leases.AcquireLease, request, key=self._holder, timeout_s=None)
             try:
-                answer = await self._calls.background.finish(asked, self._release_abandoned)
+                answer = await self._calls.background.finish(asked, self._release_abandoned, self._ref.agent)
             except Conflict as held:
                 if held.reason is not Reason.LEASE_HELD:
                     raise

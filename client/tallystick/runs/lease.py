@@ -42,6 +42,7 @@ class RunLease:
         self._own = WriteEpoch()
         self._lost: StaleOwner | None = None
         self._renewing = asyncio.Lock()
+        self._is_left = False
 
     async def __aenter__(self) -> Self:
         self._fence.check_free()
@@ -56,8 +57,11 @@ class RunLease:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._fence.leave(self)
-        await self._held.__aexit__(kind, error, trace)
+        self._is_left = True
+        try:
+            await self._held.__aexit__(kind, error, trace)
+        finally:
+            self._fence.leave(self)  # only now, since a cancelled step still needs the epoch to end
 
     @property
     def epoch(self) -> int:
@@ -84,12 +88,13 @@ class RunLease:
                 raise self._lost
             if epoch != self.epoch:  # another write was refused before, and the lease acquired again
                 return
+            self._check_not_left(epoch)
             with suppress(TallystickError):
                 await self._held.release()
             lease, epoch_now = self._make(self._own, 0.0), 0
             with suppress(Conflict):
                 epoch_now = (await lease.__aenter__()).epoch
-            if epoch_now == epoch + 1:
+            if epoch_now == epoch + 1 and not self._is_left:
                 self._lease = lease
                 log.warning("acquired the lease of agent %s again, after it had run out", self._agent)
                 return
@@ -99,7 +104,13 @@ class RunLease:
             )
             if epoch_now:
                 await lease.__aexit__(None, None, None)
+            self._check_not_left(epoch)
             raise self._lost
+
+    def _check_not_left(self, epoch: int) -> None:
+        """Refuse a write that has outlasted the run, since nothing would release a lease that it acquires."""
+        if self._is_left:
+            raise StaleOwner(f"the run of agent {self._agent!r} has released its lease", metadata={"asked": str(epoch)})
 
     async def _acquire(self) -> Lease:
         """Wait for the lease without a time limit, and log at once who has it."""

@@ -99,6 +99,7 @@ class Pause:
             await self._wait_for_lease(deadline_s)
             self._fence.take(self._held, self.renewed_while_blocked, self._ask_again)
             stack.callback(self._fence.leave, self._held)
+            stack.push_async_callback(leases.calls.background.settle, leases.log.agent)  # while writes have the epoch
             self._stack = stack.pop_all()
         return self
 

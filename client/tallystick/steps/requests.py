@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
 from tallystick._model.log import MAIN
@@ -47,6 +48,8 @@ class StepRequests:
     ) -> AnswerT:
         """Complete a request with agent, key, epoch and actor, and send it. All attempts use the same key.
 
+        The end of a step or turn is sent even if the caller is cancelled, since its work is done.
+
         Raises:
             StaleOwner: the lease was lost, and is marked so.
         """
@@ -58,9 +61,13 @@ class StepRequests:
         if news is not None:
             request.observed.CopyFrom(news.message)
         key = request.idempotency_key
-        answer = await self._fence.send(
-            request, lambda: self.calls.write(method, request, key=key, timeout_s=timeout_s)
-        )
+        begins = isinstance(request, step_pb2.BeginStepRequest | step_pb2.BeginTurnRequest)
+
+        def send() -> Awaitable[AnswerT]:
+            sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
+            return sending if begins else self.calls.background.complete(sending, self.ref.agent)
+
+        answer = await self._fence.send(request, send)
         seq = _written_seq(answer)
         if seq:
             observing.record_carried(*log, news)

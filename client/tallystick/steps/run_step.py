@@ -5,6 +5,7 @@
   starts it again. After an earlier attempt that may have happened, it fails for the reason of that one.
 - An `Exception` of the effect is recorded and raised again. Other exceptions, such as cancellation, are not recorded:
   whether the effect happened is then unknown.
+- If the caller is cancelled while the result or the failure is sent, that finishes in the background.
 - An exception such as a timeout does not say whether the effect happened, so a retry asks an `on_ambiguous` function
   first.
 - If the effect happened and its result cannot be stored, no retry runs it again (`RESULT_NOT_STORED`).
@@ -62,6 +63,7 @@ class StepPolicy:
     cause: str
     timeout_s: float | None
     background: Background
+    agent: str
     change: StepChange | None = None
     block: Callable[[], AbstractContextManager[None]] = nullcontext
 
@@ -111,7 +113,7 @@ async def _start_step(steps: Steps, name: str, before: Step | None, rules: StepP
 
     retry_of = 0 if before is None else before.attempt
     request = steps.begin(name, retry_of=retry_of, cause=rules.cause, timeout_s=rules.timeout_s)
-    begun = await rules.background.finish(request, not_begun)
+    begun = await rules.background.finish(request, not_begun, rules.agent)
     if rules.change is not None and begun.step.status is not StepStatus.COMPLETED:
         problem = rules.change.refusal or (None if begun.may_change_state else nodes_too_old())
         if problem is not None:

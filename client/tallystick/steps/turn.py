@@ -2,6 +2,7 @@
 
 - A block that ends without an exception ends the turn. Otherwise it stays open, as if the program had died.
 - A turn whose caller is cancelled before the block starts is ended, since nothing happened in it.
+- If the caller is cancelled while the turn ends, that finishes in the background.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Turn:
         self._writer.calls.session.saw(answer.revision)
 
     async def _start(self, abandons: int) -> int:
-        return await self._writer.calls.background.finish(self._send_begin(abandons), self._end)
+        return await self._writer.calls.background.finish(self._send_begin(abandons), self._end, self._writer.ref.agent)
 
     async def _send_begin(self, abandons: int) -> int:
         request = step_pb2.BeginTurnRequest(abandons=abandons, note=encode(self._note), cause=self._cause)

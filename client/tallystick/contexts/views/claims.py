@@ -16,6 +16,7 @@ claims one is refused, and reads again. Without a majority, tasks can't be claim
   `finish` prevents that: it sets `until_unix_ms` to `NEVER`, and the task can't be claimed again.
 - A claim whose response was lost (`Undecided`) can be repeated through the same board; otherwise it expires.
 - If the caller of `claim` is cancelled, there are no retries, and a claim that was committed nevertheless is released.
+- If the caller of `release` is cancelled, the release finishes in the background.
 """
 
 from __future__ import annotations
@@ -180,7 +181,8 @@ class Claim:
     async def release(self, *, timeout_s: float | None = None) -> bool:
         """Release the claim, so that others need not wait for its end. Return False if it was not held any more.
 
-        This client treats the claim as released from the call on, whatever the result.
+        This client treats the claim as released from the call on, whatever the result. If the caller is cancelled, the
+        release finishes in the background.
 
         Raises:
             Unavailable: no majority answers; others can claim the task when the claim expires.
@@ -286,7 +288,7 @@ class Claims:
             is_ours = held is not None and self._is(held, claim) and not held.is_finished
             return ops.delete(pointer(claim.task)) if is_ours else None
 
-        return await self._step(claim.task, "release", step, timeout_s) is not None
+        return await self._background.complete(self._step(claim.task, "release", step, timeout_s)) is not None
 
     async def remove(self, task: str, timeout_s: float | None, *, epoch: int | None) -> bool:
         """End the claim with this epoch, or reopen a finished task without one; see `BoardView`."""
