@@ -129,11 +129,16 @@ FIGURES: Final = (
         for figure in (
             Figure(f"{key}_us", f"{title}, {CALLERS} callers, any of {AGENTS[0]:,} agents, 1 client: CPU", "us"),
             *(
-                Figure(f"{key}_{count}_agents", f"the same with {count:,} agents, by that", "x", _FLAT)
+                Figure(
+                    f"{key}_{count}_agents",
+                    f"the same with {count:,} agents, relative to {AGENTS[0]:,} agents",
+                    "x",
+                    _FLAT,
+                )
                 for count in AGENTS[1:]
             ),
             *(
-                Figure(f"{key}_{count}_clients", f"the same with {count:,} clients, by that with one", "x", _FLAT)
+                Figure(f"{key}_{count}_clients", f"the same with {count:,} clients, relative to 1 client", "x", _FLAT)
                 for count in CLIENTS
             ),
         )

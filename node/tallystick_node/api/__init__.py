@@ -1,1 +1,1 @@
-"""gRPC services for clients. They convert messages to calls of `services` and back, without logic of their own."""
+"""The services that clients call. They receive and group calls, check rights, and convert messages for `services`."""
