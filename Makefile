@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo test test-long test-console console-picture test-integrations test-wheel test-deploy test-image sim guards released lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-long test-console console-picture test-integrations test-wheel test-deploy test-image sim guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -15,7 +15,10 @@ $(STAMP): pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[node,dev]'
 	touch $(STAMP)
 
-demo: setup   ## three examples: a migration under kill -9, a plan through a partition, lease takeover and offline work
+demo: setup   ## an agent on a folder store is killed, and continues
+	@$(BIN)/python examples/restart/demo.py
+
+demo-cluster: setup   ## three examples: a migration under kill -9, a plan through a partition, lease takeover and offline work
 	@echo 'Part 1: a migration, during which the leader and then the agent are killed.'
 	@$(BIN)/python examples/migration/demo.py $(if $(SOURCE),--source $(SOURCE))
 	@printf '\nPart 2: three agents edit one plan through a partition.\n'
@@ -23,8 +26,21 @@ demo: setup   ## three examples: a migration under kill -9, a plan through a par
 	@printf '\nPart 3: a paused agent loses its lease; an offline agent reconciles its writes.\n'
 	@$(BIN)/python examples/owners/demo.py
 
-test: setup   ## every test but the long ones
+test: setup   ## the quick tests, and a few on real nodes; needs only Python
+	$(BIN)/python -m pytest -m 'not slow and not long' tests/cluster/smoke tests/unit tests/simulated tests/property
+
+test-all: setup   ## the quick and the slow tests
 	$(BIN)/python -m pytest
+
+test-slow: setup   ## what `test-all` has beyond `test`
+	$(BIN)/python -m pytest -m 'slow and not long'
+
+# All other tests with real nodes run only on the default transports (tests/plugins/transports.py).
+ON_OLD_TRANSPORTS := smoke/test_failover.py
+ON_STREAM_TRANSPORT := smoke/test_failover.py
+test-transports: setup   ## some tests with real nodes again, on the older transports
+	TEST_TRANSPORTS=old $(BIN)/python -m pytest $(addprefix tests/cluster/,$(ON_OLD_TRANSPORTS))
+	TEST_TRANSPORTS=stream $(BIN)/python -m pytest $(addprefix tests/cluster/,$(ON_STREAM_TRANSPORT))
 
 test-long: setup   ## the long tests alone: searches over seeds, every byte changed
 	$(BIN)/python -m pytest -m long --timeout 900
@@ -71,8 +87,11 @@ format: setup
 proto: setup   ## regenerate the code made from proto/ and the blocking client
 	$(BIN)/python scripts/generate.py
 
-released: setup   ## programs, data and nodes of the released version work with this one; needs the whole history, and ports 23100 to 23429
+released: setup   ## programs, data and nodes of each release work with this version; needs the whole history
 	tests/released/run $(BIN)/python
+
+released-quick: setup   ## the data and the public names of each release, and an upgrade from the last one
+	tests/released/run $(BIN)/python --quick
 
 BENCH_FLAGS := $(if $(QUICK),--quick) $(if $(WRITE),--write)
 bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes them there, QUICK=1 is short

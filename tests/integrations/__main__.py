@@ -30,7 +30,6 @@ BOTH_IN_CI = ("langgraph",)
 RELEASED_UNTIL = "2026-12-25"
 """Later releases of the frameworks' own dependencies are not installed either. Move it with the newest versions."""
 AT_ONCE = 2
-NO_TESTS = 5  # exit code of pytest
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "psutil", "hypothesis")
 TYPING = ("mypy", "grpc-stubs", "types-protobuf")
 
@@ -75,8 +74,7 @@ def passes(name, versions, pytest_arguments, *, types):
     options = {"cwd": ROOT, "env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     done = [subprocess.run([python, "-m", *each], check=False, **options) for each in commands]
     print(f"== {name}, {versions} versions\n" + "".join(each.stdout for each in done), end="", flush=True)
-    good = (0, NO_TESTS) if "--last-failed" in os.environ.get("PYTEST_ADDOPTS", "") else (0,)
-    return all(each.returncode in good for each in done)
+    return all(each.returncode == 0 for each in done)
 
 
 def main():

@@ -1,0 +1,108 @@
+"""The project's own plugins for pytest, on a small project that has one test in each kind of folder."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.plugins.second_run import MAX_TESTS
+
+pytestmark = pytest.mark.slow
+
+TESTS = Path(__file__).parents[1]
+FAILS_ONCE = """
+from pathlib import Path
+
+def test_it():
+    tried = Path(__file__).with_suffix(".tried")
+    has_been_tried = tried.exists()
+    tried.touch()
+    assert has_been_tried
+"""
+ALWAYS_FAILS = "def test_it(): assert False"
+PASSES = "def test_it(): pass"
+
+
+def run_pytest(folder, files, *options, **variables):
+    """Return the exit code, the output, and the tests that are recorded as having needed a second run."""
+    shutil.copytree(TESTS / "plugins", folder / "tests" / "plugins", dirs_exist_ok=True)
+    shutil.copy(TESTS / "conftest.py", folder / "tests")
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers = slow\n")
+    for name, text in {"__init__.py": "", **files}.items():
+        (folder / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / "tests" / name).write_text(text)
+    record = folder / "second-runs"
+    record.touch()
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "no:tallystick", "tests", *options],
+        cwd=folder,
+        env={**os.environ, "TEST_SECOND_RUNS": str(record), **variables},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return done.returncode, done.stdout + done.stderr, record.read_text().splitlines()
+
+
+def test_a_test_with_processes_gets_a_second_run_and_is_named(tmp_path):
+    files = {"cluster/test_a.py": FAILS_ONCE, "unit/test_b.py": PASSES}
+    code, output, named = run_pytest(tmp_path, files, "-n1", "--dist=loadgroup")
+    assert (code, named) == (0, ["tests/cluster/test_a.py::test_it"])
+    assert output.index("assert has_been_tried") < output.index("get a second run")
+
+
+@pytest.mark.parametrize(
+    ("files", "options"),
+    [
+        pytest.param({"unit/test_a.py": FAILS_ONCE}, (), id="unit"),
+        pytest.param({"simulated/test_a.py": FAILS_ONCE, "cluster/test_b.py": FAILS_ONCE}, (), id="mixed"),
+        pytest.param({"cluster/test_a.py": ALWAYS_FAILS}, (), id="twice"),
+        pytest.param({f"cluster/test_{n}.py": FAILS_ONCE for n in range(MAX_TESTS + 1)}, (), id="many"),
+        pytest.param({"cluster/test_a.py": FAILS_ONCE, "cluster/test_b.py": ALWAYS_FAILS}, ("-x",), id="stopped"),
+        pytest.param({"cluster/test_a.py": FAILS_ONCE, "cluster/test_b.py": "import none"}, ("-n1",), id="broken"),
+    ],
+)
+def test_any_other_failure_fails_the_run(tmp_path, files, options):
+    code, _, named = run_pytest(tmp_path, files, *options)
+    assert (code, named) == (1, [])
+
+
+def test_a_slow_test_is_listed_unless_it_is_marked(tmp_path):
+    tests = """
+import time
+import pytest
+from tests.plugins import slow_tests
+
+slow_tests.CPU_S = 0.2
+
+def work():
+    ends_s = time.process_time() + 0.3
+    while time.process_time() < ends_s:
+        pass
+
+def test_quick(): pass
+def test_unmarked(): work()
+@pytest.mark.slow
+def test_marked(): work()
+"""
+    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": tests}, "-n1")
+    listed = [line.split("::")[1] for line in output.splitlines() if "s of CPU" in line]
+    assert (code, listed) == (0, ["test_unmarked"])
+
+
+def test_of_the_tests_with_processes_only_the_smoke_set_is_quick(tmp_path):
+    files = {"cluster/smoke/test_a.py": PASSES, "cluster/test_b.py": ALWAYS_FAILS, "unit/test_c.py": PASSES}
+    code, output, _ = run_pytest(tmp_path, files, "-m", "not slow")
+    assert code == 0 and "2 passed, 1 deselected" in output
+
+
+@pytest.mark.parametrize(("chosen", "used"), [("", "tcp"), ("stream", "grpc-stream"), ("old", "grpc")])
+def test_only_the_variable_of_the_tests_chooses_the_transport(tmp_path, chosen, used):
+    test = f"import os\ndef test_it(): assert os.environ.get('TALLYSTICK_TRANSPORT', 'tcp') == {used!r}"
+    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": test}, TEST_TRANSPORTS=chosen, TALLYSTICK_TRANSPORT="x")
+    assert code == 0, output
