@@ -1,0 +1,139 @@
+"""Installs the releases and the frameworks in temporary environments, and runs the checks. `run` starts this program."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import os
+import runpy
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import tomllib
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parent.parent
+COMMITS = {"0.1.0": "d1c630b", "0.2.0": "e3ad6791"}
+UV = (sys.executable, "-m", "uv", "--quiet")
+STEP_S = 1800
+"""A step that takes this long hangs, and is ended."""
+
+FRAMEWORKS = ("a2a", "claude_agent_sdk", "google_adk", "langgraph", "mcp", "openai_agents", "pydantic_ai", "strands")
+UNPINNED = ("mcp",)
+"""Strands does not accept the newest version of this package, and all frameworks share one environment."""
+
+TOOLS = ("hypothesis", "psutil", "pytest", "pytest-asyncio")
+FOR_EXAMPLES = ("langgraph-checkpoint-sqlite",)
+
+
+class Checks:
+    """Runs installations and checks as processes, and remembers which have failed."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.failed: list[str] = []
+        # Many processes import the same modules, so they keep their bytecode. Their temporary files go with the folder.
+        self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {"TMPDIR": str(folder)}
+
+    async def step(self, name: str, *commands: tuple[object, ...]) -> bool:
+        """Run commands until one fails. Their output is printed at the end, since other steps run meanwhile."""
+        began, code = time.monotonic(), 0
+        with tempfile.TemporaryFile("w+", dir=self.folder, errors="replace") as output:
+            for words in commands:
+                process = await asyncio.create_subprocess_exec(
+                    *map(str, words), env=self.variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+                )
+                try:
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(process.wait(), STEP_S)
+                finally:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(process.pid, signal.SIGKILL)  # This ends whatever the step has left running.
+                    code = await process.wait()
+                if code:
+                    self.failed.append(name)
+                    break
+            output.seek(0)
+            print(f"== {name}: {f'FAILED with {code}' if code else 'passed'}, {time.monotonic() - began:.0f} s\n{output.read()}", end="", flush=True)
+        return not code
+
+    async def install(self, name: str, *packages: object, first: tuple[tuple[object, ...], ...] = ()) -> Path | None:
+        """Make an environment, and return its Python, or None if that fails."""
+        python = self.folder / name / "bin" / "python"
+        commands = (*UV, "venv", "--python", sys.executable, self.folder / name), (*UV, "pip", "install", "--python", python, *packages)
+        return python if await self.step(f"install {name}", *first, *commands) else None
+
+    async def install_release(self, version: str) -> Path | None:
+        source = self.folder / f"source-{version}"
+        source.mkdir()
+        archive = ("git", "-C", ROOT, "archive", f"--output={source}.tar", COMMITS[version])
+        return await self.install(version, f"{source}[node]", first=(archive, ("tar", "-xf", f"{source}.tar", "-C", source)))
+
+    async def install_frameworks(self) -> Path | None:
+        """Install this clone with the newest tested version of each framework."""
+        integrations = ROOT / "tests" / "integrations"
+        wanted = [tomllib.loads((integrations / name / "versions.toml").read_text()) for name in FRAMEWORKS]
+        pins = [f"{name}=={version}" for each in wanted for name, version in each["newest"].items() if name not in UNPINNED]
+        extras = ",".join(["encryption", "pydantic", *(each["extra"] for each in wanted)])
+        dev = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["dev"]
+        tools = [each for each in dev if each.replace(">", "=").split("=")[0] in TOOLS]
+        until = runpy.run_path(str(integrations / "__main__.py"))["RELEASED_UNTIL"]
+        return await self.install("frameworks", "-e", f"{ROOT}[{extras}]", *pins, *tools, *FOR_EXAMPLES, "--exclude-newer", until)
+
+    async def check(self, python: Path | str, script: str, *words: object, of: str = "") -> None:
+        name = " ".join([script, *([f"from {of}"] if of else map(str, words))])
+        await self.step(name, (python, HERE / script, *words))
+
+
+async def all_checks(checks: Checks, *, is_quick: bool) -> None:
+    """Run two sequences of checks side by side. They use different ports."""
+    new = sys.executable
+    parts = ["surface"] if is_quick else []
+
+    async def data_and_programs() -> None:
+        if python := await checks.install_frameworks():
+            await checks.check(python, "v0_2/program", *parts)
+            await checks.check(python, "v0_2/opens", "frameworks")
+        await checks.check(new, "v0_2/opens", "folder", "encrypted", "cluster")
+        await checks.check(new, "program", *parts)
+
+    async def upgrades() -> None:
+        if old := await checks.install_release("0.2.0"):
+            await checks.check(new, "rolling", old, new, of="0.2.0")
+        await checks.check(new, "opens")
+        if not is_quick and (old := await checks.install_release("0.1.0")):
+            for script in ("rolling", "rolling-access", "mixed"):
+                await checks.check(new, script, old, new, of="0.1.0")
+
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(data_and_programs())
+        group.create_task(upgrades())
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="run PYTHON", description="Checks the installed version against all releases.")
+    parser.add_argument("--quick", action="store_true", help="only open the data, compare the surfaces, and upgrade from the newest release")
+    is_quick = parser.parse_args().quick
+    for version in ["0.2.0"] if is_quick else COMMITS:
+        if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{COMMITS[version]}^{{commit}}"], capture_output=True, check=False).returncode:
+            sys.exit(f"This clone lacks commit {COMMITS[version]}, release {version}. Fetch the whole history with `git fetch --unshallow`.")
+    began = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="released-", ignore_cleanup_errors=True) as folder:
+        checks = Checks(Path(folder))
+        try:
+            asyncio.run(all_checks(checks, is_quick=is_quick))
+        except (KeyboardInterrupt, asyncio.CancelledError):
+            return 130
+    outcome = f"These checks failed: {'; '.join(checks.failed)}." if checks.failed else "All checks passed."
+    print(f"{outcome} The run took {time.monotonic() - began:.0f} s.")
+    return 1 if checks.failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
