@@ -21,6 +21,7 @@ from pydantic import BaseModel
 import tallystick
 
 STORE, MODE, *AGENTS = sys.argv[1:]
+WAIT_S = None if MODE == "start" else 0  # A continued run must find all of its answers.
 
 
 class Ticket(BaseModel):
@@ -80,8 +81,8 @@ async def support(agent, tickets):
 
 async def refund(agent, order):
     found = await look_up(order)
-    is_known = await agent.ask("Is this customer known?")
-    amount = await agent.ask(f"How much do we refund for {order}?", response_schema={"type": "integer"})
+    is_known = await agent.ask("Is this customer known?", timeout_s=WAIT_S)
+    amount = await agent.ask(f"How much do we refund for {order}?", response_schema={"type": "integer"}, timeout_s=WAIT_S)
     return [found["raw"].hex(), is_known, amount, await send(order, f"We refund {amount}.")]
 
 
