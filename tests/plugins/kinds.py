@@ -1,4 +1,4 @@
-"""Tells the tests with real processes from all others, by their folder, and assigns tests to workers."""
+"""Keeps tests that need real nodes or root out of `make test`, and assigns tests to workers."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ def is_smoke(test_id):
 @pytest.hookimpl(tryfirst=True)  # before `-m` looks at the marks, and xdist at the groups
 def pytest_collection_modifyitems(items):
     for item in items:
+        if item.get_closest_marker("root"):
+            item.add_marker(pytest.mark.slow)
         if not has_processes(item.nodeid):
             continue
         # The tests of a file share a cluster, so they run in sequence on one worker.

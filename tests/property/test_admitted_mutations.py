@@ -43,6 +43,7 @@ def tokens_of(operations: list[tuple[str, bytes]]) -> list[Tokens] | Invalid:
     return tokens
 
 
+@pytest.mark.slow
 @given(OPERATIONS, st.sampled_from([[], [bytes(32)]]))
 @example([("/" * limits.POINTER_TOKENS, b"1")], [])
 @example([("/" * (limits.POINTER_TOKENS + 1), b"1")], [])

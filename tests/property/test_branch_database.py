@@ -41,6 +41,8 @@ from tests.property.replicas import check_replicas
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS, append, checkpoint, target
 
+pytestmark = pytest.mark.slow
+
 AGENT = st.sampled_from(["a", "ab"])
 BRANCH = st.sampled_from([MAIN, MAIN, MAIN, "b1", "b1", "b2"])
 NEW = st.sampled_from(["b1", "b1", "b2", "b3"])

@@ -30,6 +30,7 @@ VALUES = st.recursive(
 ANY_TEXT = st.text(st.sampled_from("a0@-_/. é\ud83d\ude00😀") | st.characters(), max_size=30)
 
 
+@pytest.mark.slow
 @given(VALUES)
 @example(bytes(range(256)))
 @example(bytes(range(256)) + b"x" * 1000)

@@ -47,6 +47,7 @@ def test_chunks_are_the_bytes_in_their_bounds_however_they_are_fed(data: bytes, 
     assert chunks_of(data, pieces) == chunks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alphabet", ALPHABETS, ids=["bits", "dna", "hex", "json", "bytes"])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_an_edit_moves_only_the_cuts_around_it(alphabet: bytes, seed: int) -> None:
@@ -59,6 +60,7 @@ def test_an_edit_moves_only_the_cuts_around_it(alphabet: bytes, seed: int) -> No
         assert len(before) > 30
 
 
+@pytest.mark.slow
 def test_chunks_are_of_about_the_promised_size() -> None:
     sizes = [len(chunk) for chunk in chunks_of(content(3, 8_000_000))]
     assert 50_000 < sum(sizes) / len(sizes) < 85_000

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -29,6 +30,8 @@ from tests.property.replicas import check_replicas
 from tests.property.test_state_database import COMMANDS as AGENT_COMMANDS
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import START_MS
+
+pytestmark = pytest.mark.slow
 
 GUIDS = [bytes([number] * 16) for number in range(3)]
 NAMES = ["plan", "notes"]

@@ -76,6 +76,7 @@ def rightly(tables: MemoryTables, command: Command) -> Command:
     return replace(command, epoch=lease.epoch)
 
 
+@pytest.mark.slow
 @given(HISTORIES)
 @SETTINGS
 def test_equals_tables_in_memory_and_holds(history: list[Command]) -> None:
@@ -140,6 +141,7 @@ class Held:
             assert self.now.pop(event.target) == (event.epoch, event.holder)
 
 
+@pytest.mark.slow
 @given(HISTORIES, st.data())
 @SETTINGS
 def test_batches_and_crashes_change_nothing(history: list[Command], data: st.DataObject) -> None:

@@ -192,6 +192,7 @@ def entries_of(commands: list[Command]) -> list[Entry]:
     return [(index, 1, [command], None) for index, command in enumerate(commands, start=1)]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 @SETTINGS
 def test_equals_tables_in_memory_however_it_comes_about(seed: int) -> None:
@@ -230,6 +231,7 @@ def _compare(database: Database, tables: MemoryTables) -> None:
         assert reads.content(chunk) == memory.contents[number]
 
 
+@pytest.mark.slow
 def test_the_commands_are_of_some_use() -> None:
     """Fails when the dice no longer lead to what the property is about."""
     decided: Counter[str] = Counter()

@@ -65,6 +65,7 @@ def applied(
         return results, digest, rows_digest(Path(folder) / "state.db"), len(taken)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 @settings(max_examples=25, deadline=None)
 def test_both_ways_store_the_same(seed: int) -> None:

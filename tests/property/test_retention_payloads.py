@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -24,6 +25,8 @@ from tallystick_node.storage.state.verify import verify
 from tests.property.test_payload_database import PLACES, Thrower, entries_of
 from tests.unit.core.memory_tables import MemoryTables
 from tests.unit.storage.state.helpers import append, set_op
+
+pytestmark = pytest.mark.slow
 
 SETTINGS = settings(max_examples=15, deadline=None)
 COMMANDS = 90

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -16,6 +17,8 @@ from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
 from tallystick_node.schemas.error_schema import error_schema
 from tallystick_node.schemas.validators import compile_document
+
+pytestmark = pytest.mark.slow
 
 NAMES = ("a", "b", "ab")
 TYPES = ("null", "boolean", "object", "array", "integer", "number", "string")

@@ -124,6 +124,7 @@ class Held:
             assert max(asked) <= present.version <= governing.version
 
 
+@pytest.mark.slow
 @given(HISTORIES)
 @SETTINGS
 def test_equals_tables_in_memory_and_holds(history: list[Command]) -> None:
@@ -172,6 +173,7 @@ def _version_of(governing: StateSchema | None, found: StateSchema | None) -> int
     return found.version if found is not None and governing is not None and found.prefix == governing.prefix else 0
 
 
+@pytest.mark.slow
 @given(HISTORIES, st.data())
 @SETTINGS
 def test_batches_and_crashes_change_nothing(history: list[Command], data: st.DataObject) -> None:

@@ -8,6 +8,7 @@ import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -20,6 +21,8 @@ from tallystick_node.storage.state.queries import AtCheckpoint, AtSeq, Head
 from tests.property.json_model import Json, Misfit, apply_model
 from tests.property.replicas import check_replicas
 from tests.unit.storage.state.helpers import append, checkpoint, delete_agent, target
+
+pytestmark = pytest.mark.slow
 
 AGENTS = ("a", "b")
 TOKENS = st.sampled_from(["x", "y", "0", "1", "-", "~/"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ from tallystick_node.core.types import Operation
 from tests.property.test_state_database import VALUES, operations
 
 
+@pytest.mark.slow
 @given(VALUES, st.lists(operations(), max_size=12))
 @settings(max_examples=400, deadline=None)
 def test_rollback_restores_value_and_size(root: JsonValue, changes: list[Operation]) -> None:
@@ -38,6 +40,7 @@ def test_rollback_restores_value_and_size(root: JsonValue, changes: list[Operati
     assert document.size_bytes == json_size(before)
 
 
+@pytest.mark.slow
 @given(VALUES, operations())
 @settings(max_examples=200, deadline=None)
 def test_a_document_shares_nothing_with_the_operation(root: JsonValue, operation: Operation) -> None:

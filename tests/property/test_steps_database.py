@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -208,6 +209,7 @@ def compare(database: Database, model: Model) -> None:
     assert database.reads.read_state(target(), AtLastTurn()).seq == model.turn_end
 
 
+@pytest.mark.slow
 @given(st.lists(INTENTS, min_size=10, max_size=50), st.data())
 @SETTINGS
 def test_equals_the_model_however_batched(intents: list[Intent], data: st.DataObject) -> None:

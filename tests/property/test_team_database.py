@@ -187,6 +187,7 @@ def states(database: Database) -> dict[Target, int]:
     return found
 
 
+@pytest.mark.slow
 @given(HISTORIES)
 @SETTINGS
 def test_equals_the_model_and_tables_in_memory(history: list[Command]) -> None:
@@ -214,6 +215,7 @@ def test_equals_the_model_and_tables_in_memory(history: list[Command]) -> None:
         Database.open(Path(folder) / "state.db").close()  # looks at all of it
 
 
+@pytest.mark.slow
 @given(HISTORIES, st.data())
 @SETTINGS
 def test_batches_and_crashes_change_nothing(history: list[Command], data: st.DataObject) -> None:

@@ -349,6 +349,7 @@ def applied_otherwise(
     return database, results
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 @SETTINGS
 def test_however_it_comes_about_it_is_the_same(seed: int) -> None:

@@ -71,10 +71,12 @@ def test_every_page_can_be_found_from_the_readme() -> None:
     assert set((ROOT / "docs").rglob("*.md")) <= reached
 
 
+@pytest.mark.slow
 def test_generated_pages_are_fresh() -> None:
     assert generate_docs.stale() == []
 
 
+@pytest.mark.slow
 def test_a_stale_page_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(generate_docs, "DOCS", tmp_path)
     assert len(generate_docs.stale()) == len(generate_docs.render())
@@ -84,6 +86,7 @@ def test_a_stale_page_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert generate_docs.stale() == ["reference/limits.md"]
 
 
+@pytest.mark.slow
 def test_generated_pages_hold_every_row() -> None:
     pages = generate_docs.render()
     assert set(REASONS) == set(Reason)
@@ -94,6 +97,7 @@ def test_generated_pages_hold_every_row() -> None:
     assert all(f"| `{name}` |" in pages["reference/limits.md"] for name in names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", [tallystick.Client, tallystick.Agent, tallystick.Members])
 def test_the_page_of_the_client_names_every_method(owner: type) -> None:
     page = (ROOT / "docs" / "reference" / "api.md").read_text(encoding="utf-8")

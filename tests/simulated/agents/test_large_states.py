@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tallystick import Consistency, ops
 from tallystick.testing import SimCluster
 
@@ -11,6 +13,7 @@ READ_S = 3.0
 """Longer than an election takes."""
 
 
+@pytest.mark.slow
 def test_a_cluster_goes_on_while_a_large_state_is_read() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=30.0) as client, cluster.connect(consistency=Consistency.LOCAL) as local:

@@ -531,6 +531,7 @@ class Dying:
             raise Crash
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["branch", "theirs"])
 @pytest.mark.parametrize("interferes", [False, True])
 async def test_wherever_the_process_dies_each_is_decided_once(

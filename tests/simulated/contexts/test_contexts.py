@@ -103,6 +103,7 @@ def test_a_context_that_was_deleted_is_not_opened_at_a_node_that_does_not_know(
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_who_is_cancelled_while_claiming_leaves_nothing_claimed() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with at(cluster, "a") as one, at(cluster, "b") as other:
@@ -129,6 +130,7 @@ def test_who_is_cancelled_while_claiming_leaves_nothing_claimed() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_an_open_context_goes_on_at_a_node_that_is_behind() -> None:
     async def scenario(cluster: SimCluster) -> None:
         leader = await cluster.wait_for_leader()
@@ -199,6 +201,7 @@ def test_a_partition_that_only_deletes_is_noticed(seed: int) -> None:
     delete_apart(seed, digests_apart=2)
 
 
+@pytest.mark.slow
 def test_a_digest_without_what_is_deleted_notices_none_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = state_vectors.digest
 
@@ -267,6 +270,7 @@ def test_a_worker_dies_alone_and_another_takes_its_place() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("loss", ["rot", "lose"])
 def test_documents_that_are_lost_come_from_the_peers(seed: int, loss: str) -> None:
@@ -304,6 +308,7 @@ def test_a_document_comes_and_goes_while_a_node_is_away() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_desk_that_answers_before_it_commits_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     close = DocumentDatabase.close
 

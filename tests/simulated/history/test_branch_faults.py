@@ -12,6 +12,8 @@ from tallystick_node.storage.state.ancestry import AncestrySegment
 from tallystick_node.storage.state.tables import SqlTables
 from tests.seeds.seed import Plan, SeedFailed, SeedPassed, run_seed
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(1, 13)
 SECONDS = 10.0
 sound = ancestry.ancestry

@@ -14,6 +14,7 @@ from tallystick.history import history as history_module
 from tallystick.testing import SimCluster
 
 
+@pytest.mark.slow
 def test_undo_and_redo_go_through_the_states_as_an_editor_does() -> None:
     async def scenario(cluster: SimCluster) -> None:
         rng = random.Random(5)

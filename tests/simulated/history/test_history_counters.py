@@ -98,6 +98,7 @@ def test_numbers_that_were_also_set_are_merged_as_other_values(monkeypatch: pyte
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_undoing_the_increment_that_created_a_number_keeps_later_ones() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -146,6 +146,7 @@ class Walk:
         assert (await self.agent(branch).read()).state == self._model.state(branch), self.trace
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("undoes", [False, True])
 def test_each_branch_has_the_changes_that_it_merged(seed: int, undoes: bool) -> None:

@@ -40,6 +40,7 @@ def lived(seed: int = 1) -> tuple[TeamRecords, list[str]]:
         return records, cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_nothing_is_found_where_nothing_is_wrong() -> None:
     records, complaints = lived()
     assert complaints == []
@@ -48,6 +49,7 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert records.cuts
 
 
+@pytest.mark.slow
 def test_a_part_of_a_transaction_that_was_refused_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """What was folded before the refusal stays in the states."""
 
@@ -59,6 +61,7 @@ def test_a_part_of_a_transaction_that_was_refused_is_found(monkeypatch: pytest.M
     assert any("does not match the team checkpoint" in complaint for complaint in complaints)
 
 
+@pytest.mark.slow
 def test_a_transaction_that_is_half_written_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     decide = transactions.decide
 
@@ -76,6 +79,7 @@ def test_a_transaction_that_is_half_written_is_found(monkeypatch: pytest.MonkeyP
     assert any("parts" in complaint for complaint in complaints)
 
 
+@pytest.mark.slow
 def test_a_retry_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both payers ask for the beginning with one key."""
     decide = transactions.decide
@@ -86,6 +90,7 @@ def test_a_retry_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> 
     assert any("2 times" in complaint for complaint in complaints)
 
 
+@pytest.mark.slow
 def test_a_retry_that_is_known_only_in_its_first_order_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in version 1."""
     decide = transactions.decide
@@ -94,6 +99,7 @@ def test_a_retry_that_is_known_only_in_its_first_order_is_found(monkeypatch: pyt
     assert any("2 times" in complaint for complaint in complaints)
 
 
+@pytest.mark.slow
 def test_branches_that_start_inside_a_transaction_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tallystick_node.storage.state.queries.transaction_end", lambda _sql, position: position)
     _, complaints = lived()

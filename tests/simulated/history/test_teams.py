@@ -316,6 +316,7 @@ def test_more_agents_than_a_page_holds() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_failover_changes_nothing_of_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -120,6 +120,7 @@ def test_two_blocks_at_once_end_healed(nodes):
     run(scenario, nodes, nodes)
 
 
+@pytest.mark.slow
 def test_a_seed_and_the_list_of_its_faults_give_the_same_run():
     def scenario(source):
         async def run_it(cluster):

@@ -91,6 +91,7 @@ def found_in(scenario, seeds, **options):
     return caught.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wrong", "right"), [(books_twice, books_once), (loses_an_update, loses_no_update)])
 def test_a_planted_bug_is_found_and_shrunk_to_a_test_that_the_correct_agent_passes(wrong, right):
     found = found_in(wrong, 30)
@@ -114,6 +115,7 @@ async def has_two_bugs(cluster):
     assert plan[5] not in block.begun, "the first bug"
 
 
+@pytest.mark.slow
 def test_shrinking_keeps_the_kind_of_failure():
     found = found_in(has_two_bugs, 1, cluster=ONE_NODE)
     assert [fault.at_s for fault in found.faults] == [0.02, 0.05]
@@ -219,6 +221,7 @@ def test_hypothesis_is_imported_only_when_it_is_used():
     assert done.stderr.endswith("fault_lists needs Hypothesis: pip install hypothesis\n")
 
 
+@pytest.mark.slow
 def test_a_run_with_faults_repeats_itself():
     with SimCluster(seed=3) as cluster:
         cluster.run(books_once)

@@ -68,6 +68,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_lease_expires_at_the_same_time_and_nodes_recover_alike(fault):
     async def scenario(cluster):
@@ -158,6 +159,7 @@ def test_removal_by_age_runs_at_the_same_times():
     assert facts == [(True, True), (False, True), (False, False)]
 
 
+@pytest.mark.slow
 def test_removal_by_age_after_a_month():
     scenario = functools.partial(removal_by_age, age_s=30 * DAY_S)
     (facts, _), skips, _ = run(scenario, payload_grace_s=60 * DAY_S)
@@ -165,6 +167,7 @@ def test_removal_by_age_after_a_month():
     assert skips < 30
 
 
+@pytest.mark.slow
 def test_an_hours_lease_expires_within_the_default_limit_and_the_run_repeats():
     async def scenario(cluster):
         async with cluster.connect() as client:
@@ -178,6 +181,7 @@ def test_an_hours_lease_expires_within_the_default_limit_and_the_run_repeats():
     assert run(scenario) == first
 
 
+@pytest.mark.slow
 def test_open_documents_go_on_after_a_day_and_edits_meet_after_a_partition():
     async def scenario(cluster):
         async with (
@@ -220,6 +224,7 @@ def test_nothing_is_skipped_under_a_fault_that_needs_each_step(fault):
     assert run(scenario, nodes=2)[1] == 0
 
 
+@pytest.mark.slow
 def test_looking_for_an_idle_stretch_leaves_the_trace_alone():
     async def scenario(cluster):
         await cluster.sleep(15)

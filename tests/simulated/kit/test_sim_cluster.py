@@ -33,6 +33,7 @@ def test_an_agent_goes_on_across_a_partition() -> None:
         assert cluster.run(scenario) == 2
 
 
+@pytest.mark.slow
 def test_what_was_acknowledged_survives_a_power_cut_of_all() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -103,6 +104,7 @@ def test_every_fault_can_be_done_and_undone() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_with_a_rotten_journal_stops_and_is_not_served() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -151,6 +153,7 @@ def trace_of(seed: int) -> str:
     return outcome.trace_hash
 
 
+@pytest.mark.slow
 def test_a_seed_replays_byte_for_byte_in_another_process() -> None:
     answers = set()
     for hash_seed in ("1", "4242"):
@@ -162,6 +165,7 @@ def test_a_seed_replays_byte_for_byte_in_another_process() -> None:
     assert trace_of(6) not in answers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, range(2)), pytest.param(5, range(6, 9), marks=pytest.mark.long)])
 def test_seeds_keep_every_promise(nodes: int, seeds: range) -> None:
     for seed in seeds:

@@ -138,6 +138,7 @@ def test_a_session_read_follows_the_rules_of_the_position_that_it_waits_for():
     play(scenario, nodes=3, identity="admin")
 
 
+@pytest.mark.slow
 def test_all_nodes_follow_the_rules_after_a_snapshot_and_a_restart(caplog):
     async def scenario(cluster, admin):
         await replace(admin, rules(ANN))

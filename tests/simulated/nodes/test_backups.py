@@ -100,6 +100,7 @@ def test_a_reader_that_stands_loses_its_backup() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_without_room_or_majority_makes_no_backup() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(nodes=["a"]) as client:

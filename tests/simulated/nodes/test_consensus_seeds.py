@@ -6,6 +6,8 @@ import pytest
 
 from tests.seeds.seed import Plan, SeedPassed, run_seed
 
+pytestmark = pytest.mark.slow
+
 
 def _run(plan: Plan) -> SeedPassed:
     outcome = run_seed(plan)

@@ -10,6 +10,7 @@ from tallystick import ops
 from tallystick.testing import SimCluster
 
 
+@pytest.mark.slow
 def test_a_member_is_added_removed_and_joins_again_under_its_old_name() -> None:
     """The node that joins again has none of the later members in its settings, and one of these leads."""
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tallystick import ops
 from tallystick_node.sim.cluster import SimCluster
 
@@ -54,6 +56,7 @@ def test_connections_that_break_one_by_one_lose_and_double_nothing() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_edits_of_contexts_go_the_same_ways_and_reach_all_nodes_over_connections_that_break() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect("demo", nodes=["a"]) as client, client.context("plan") as context:

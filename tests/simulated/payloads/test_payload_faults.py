@@ -37,6 +37,7 @@ def forgets(_tables: SqlPayloadTables, _namespace: str, _agent: str) -> Mapping[
     return {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "fault", "found"),
     [

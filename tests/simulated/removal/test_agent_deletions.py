@@ -251,6 +251,7 @@ def test_everything_is_deleted_only_on_request_and_only_in_the_namespace():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_team_of_several_full_batches():
     async def scenario(_, client):
         for batch in range(21):

@@ -57,6 +57,7 @@ async def payload_ids(client):
     return {info.id async for info in client.payloads.list()}
 
 
+@pytest.mark.slow
 def test_a_deleted_agent_is_erased_by_two_callers_at_once():
     async def scenario(cluster, client):
         await plant(client, "a", SECRET)
@@ -74,6 +75,7 @@ def test_a_deleted_agent_is_erased_by_two_callers_at_once():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_was_down_finishes_with_a_snapshot():
     async def scenario(cluster, client):
         await plant(client, "a", SECRET)
@@ -89,6 +91,7 @@ def test_a_node_that_was_down_finishes_with_a_snapshot():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_copy_from_a_node_that_has_not_finished_is_rewritten(monkeypatch):
     async def scenario(cluster, client):
         await plant(client, "a", SECRET)
@@ -198,6 +201,7 @@ def test_a_node_has_not_finished_while_it_sends_an_older_backup():
     play(scenario, nodes=1, contexts=True)
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_erases_again():
     async def take(cluster):
         async with cluster.connect() as client:

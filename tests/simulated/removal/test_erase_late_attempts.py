@@ -26,6 +26,7 @@ async def write(client, name, key):
     return await client.agent(name).append(ops.set("/text", SECRET), idempotency_key=key)
 
 
+@pytest.mark.slow
 def test_an_attempt_that_the_network_held_back_does_not_create_the_agent():
     async def scenario(cluster, client):
         leader = await cluster.wait_for_leader()

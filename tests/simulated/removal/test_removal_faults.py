@@ -72,6 +72,7 @@ async def assert_equal_rows(cluster):
     assert others == [first] * len(others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_each_request_has_one_effect_whatever_fails(seed):
     async def work(cluster, own, ends_s):
@@ -132,6 +133,7 @@ async def assert_remembered(client):
     await one_round(client, "ann", 1)
 
 
+@pytest.mark.slow
 def test_a_node_that_installs_a_snapshot_recognizes_retries(monkeypatch):
     adopt, adopted = Database.adopt, []
     monkeypatch.setattr(Database, "adopt", lambda database, move: adopted.append(adopt(database, move)))

@@ -13,6 +13,8 @@ from tallystick_node.storage.state import retention as retention_reads
 from tallystick_node.storage.state.retention import SqlRetentionTables
 from tests.seeds.seed import Plan, SeedFailed, run_seed
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(1, 9)
 SECONDS = 8.0
 

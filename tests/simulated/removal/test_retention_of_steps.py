@@ -66,6 +66,7 @@ async def retain(client: Client, *agents: Agent) -> list[str]:
     return sorted(next((kind for kind in ("draft", "mail", "ended") if kind in name), name) for name in names)
 
 
+@pytest.mark.slow
 def test_what_happens_once_and_what_an_open_run_has_done_stay() -> None:
     async def scenario(cluster: SimCluster, client: Client, agent: Agent) -> None:
         await agent.step("run::mine", lambda: 1)

@@ -14,6 +14,8 @@ from tallystick_node.core.types import Applied
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tests.seeds.seed import Plan, SeedFailed, SeedPassed, run_seed
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(1, 13)
 SECONDS = 8.0
 

@@ -49,6 +49,7 @@ async def hold(stack: AsyncExitStack, client: Client, count: int, ttl_s: float =
     return leases
 
 
+@pytest.mark.slow
 def test_leases_that_are_due_share_requests(requests: list[list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewals, "REQUEST_LEASES", 8)
 
@@ -110,6 +111,7 @@ def test_a_lease_released_during_its_renewal_does_not_affect_the_others(monkeypa
     run(scenario)
 
 
+@pytest.mark.slow
 def test_nodes_that_renew_one_lease_at_a_time_are_asked_so(monkeypatch: pytest.MonkeyPatch) -> None:
     together, single = 0, 0
     renew = LeaseService.renew
@@ -171,6 +173,7 @@ def test_each_lease_of_a_request_has_its_outcome(monkeypatch: pytest.MonkeyPatch
     run(scenario)
 
 
+@pytest.mark.slow
 def test_renewals_without_a_majority_end_the_leases_in_time_and_not_before() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client, AsyncExitStack() as stack:

@@ -297,6 +297,7 @@ def test_steps_run_in_parallel_and_in_threads() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_runs_of_one_agent_wait_for_each_other() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def work(agent: Agent, number: int) -> None:

@@ -340,6 +340,7 @@ def test_who_is_cancelled_before_the_effect_begins_leaves_a_step_that_can_be_beg
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_a_retry_that_is_cancelled_before_its_effect_does_not_hide_that_the_first_may_have_happened() -> None:
     async def scenario(agent: Agent, effects: Effects) -> None:
         async def pay_too_late(number: int) -> None:

@@ -113,6 +113,7 @@ def test_what_fails_is_begun_again_and_what_is_done_is_not() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_program_that_does_not_end_never_runs_twice_in_one_place() -> None:
     async def scenario(cluster: SimCluster) -> None:
         running = 0
@@ -241,6 +242,7 @@ def states(*supervisors: Supervisor) -> set[AgentState]:
     return {each.state for supervisor in supervisors for each in supervisor.agents.values()}
 
 
+@pytest.mark.slow
 def test_an_agent_that_is_done_is_done_for_all_who_wait_and_runs_again_for_who_comes_later() -> None:
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()
@@ -264,6 +266,7 @@ def test_an_agent_that_is_done_is_done_for_all_who_wait_and_runs_again_for_who_c
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_who_waits_takes_over_from_a_program_that_failed() -> None:
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()
@@ -282,6 +285,7 @@ def test_who_waits_takes_over_from_a_program_that_failed() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_who_was_cut_off_while_it_waited_learns_that_the_agent_is_done() -> None:
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()
@@ -304,6 +308,7 @@ def test_who_was_cut_off_while_it_waited_learns_that_the_agent_is_done() -> None
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_who_lost_the_lease_is_done_when_another_is() -> None:
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()
@@ -324,6 +329,7 @@ def test_who_lost_the_lease_is_done_when_another_is() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_who_pauses_between_two_attempts_learns_that_the_agent_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tallystick.agents.supervisor._TURN_S", 1.0)
 
@@ -340,6 +346,7 @@ def test_who_pauses_between_two_attempts_learns_that_the_agent_is_done(monkeypat
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_while_a_node_is_older_each_supervisor_runs_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tallystick_node.services.leases._DONE_SINCE", 99)
 

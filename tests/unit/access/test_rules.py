@@ -36,6 +36,7 @@ def matches(pattern, name, caller):
     return name.startswith(text) if pattern.endswith("*") else name == text
 
 
+@pytest.mark.slow
 @given(st.lists(GRANTS, max_size=4), st.lists(WHO, max_size=1), st.sampled_from(CALLERS))
 def test_rights_are_those_of_the_model(grants, blocked, caller):
     rules = parse(grants=grants, blocked=blocked)

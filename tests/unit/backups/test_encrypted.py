@@ -93,6 +93,7 @@ def plain_files(tmp_path, monkeypatch):
     return look
 
 
+@pytest.mark.slow
 def test_the_recovery_key_alone_restores_to_a_new_master_key_without_a_plain_file(made, tmp_path, plain_files):
     backup = shutil.copy(made.encrypted, tmp_path)
     cli("verify", "backup", backup, f"--recovery-key={made.keys.private}")
@@ -133,6 +134,7 @@ def test_a_store_gets_the_key_of_the_environment(made, tmp_path):
     assert files_with(SECRET, tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_missing_or_wrong_key_is_no_damage_and_changes_nothing(made, tmp_path):
     restore(made.encrypted, tmp_path / "node", *made.keys.flags)
     (tmp_path / "export").write_bytes(encrypt(b"{}", made.key))

@@ -134,6 +134,7 @@ async def run_answered(*args: str, endpoint: str) -> Ended:
     return ended
 
 
+@pytest.mark.slow
 async def test_status_for_people_and_for_programs() -> None:
     async with shown_node() as node:
         for _ in range(10):  # a busy machine may answer later than `status` waits
@@ -215,6 +216,7 @@ def status_of(
     return dataclasses.replace(shown, role=role)
 
 
+@pytest.mark.slow
 async def test_status_without_a_leader_ends_with_3() -> None:
     async with shown_node() as node:
         assert isinstance(node, ShownNode)
@@ -259,6 +261,7 @@ async def test_status_tells_when_the_nodes_are_not_one_cluster(
     assert ("different clusters" in ended.output) == (code == 6)
 
 
+@pytest.mark.slow
 async def test_quotes_around_a_variable_are_taken_off_here_too() -> None:
     async with shown_node() as node:
         assert (await run_answered("status", endpoint=f'"{node.endpoint}"')).code == 0
@@ -266,6 +269,7 @@ async def test_quotes_around_a_variable_are_taken_off_here_too() -> None:
     assert half.code == 2 and "TALLYSTICK_ENDPOINTS" in half.err
 
 
+@pytest.mark.slow
 async def test_status_names_tls_that_only_the_client_has(tmp_path: Path) -> None:
     make = CliRunner().invoke(main, ["certs", str(tmp_path)])
     assert make.exit_code == 0, make.output
@@ -275,6 +279,7 @@ async def test_status_names_tls_that_only_the_client_has(tmp_path: Path) -> None
     assert f"{node.endpoint} does not use TLS" in ended.err and "Start nodes" not in ended.err
 
 
+@pytest.mark.slow
 async def test_status_watch_asks_again_until_ctrl_c() -> None:
     async with shown_node() as node:
         process = await start("status", "--watch", "--json", "--interval", "0.1", endpoint=node.endpoint)
@@ -287,6 +292,7 @@ async def test_status_watch_asks_again_until_ctrl_c() -> None:
     assert b"Traceback" not in err
 
 
+@pytest.mark.slow
 async def test_agents_are_listed() -> None:
     async with shown_node() as node:
         people, programs = await asyncio.gather(
@@ -300,6 +306,7 @@ async def test_agents_are_listed() -> None:
     assert (line["agent"], line["seq"]) == ("ann", 2)
 
 
+@pytest.mark.slow
 async def test_a_log_shows_the_newest_first_things_last() -> None:
     async with shown_node() as node:
         people, newest, after = await asyncio.gather(
@@ -317,6 +324,7 @@ async def test_a_log_shows_the_newest_first_things_last() -> None:
     assert first["operations"] == [{"kind": "set", "path": "/a", "value": 1}]
 
 
+@pytest.mark.slow
 async def test_follow_goes_on_without_gap_or_repeat() -> None:
     async with shown_node() as node:
         process = await start("agent", "log", "ann", "--follow", "--json", "--limit", "1", endpoint=node.endpoint)
@@ -332,6 +340,7 @@ async def test_follow_goes_on_without_gap_or_repeat() -> None:
     assert process.returncode == 130
 
 
+@pytest.mark.slow
 async def test_a_state_is_shown_at_head_and_elsewhere() -> None:
     async with shown_node() as node:
         people, at_seq, at_checkpoint = await asyncio.gather(
@@ -349,6 +358,7 @@ async def test_a_state_is_shown_at_head_and_elsewhere() -> None:
     assert at_checkpoint.json() == shown
 
 
+@pytest.mark.slow
 async def test_a_difference_of_two_points() -> None:
     async with shown_node() as node:
         people, programs, named = await asyncio.gather(
@@ -376,6 +386,7 @@ class RevertibleNode(ShownNode):
         return await super().Read(request, context)
 
 
+@pytest.mark.slow
 async def test_taking_back_is_appended_and_a_conflict_changes_nothing() -> None:
     async with shown_node(RevertibleNode) as node:
         before = len(node.history.of("ann"))
@@ -397,6 +408,7 @@ async def test_taking_back_is_appended_and_a_conflict_changes_nothing() -> None:
     assert (done.reverts, done.cause, len(done.operations)) == (2, "revert:2", 2)
 
 
+@pytest.mark.slow
 async def test_what_is_not_there_ends_with_1_and_advice() -> None:
     async with shown_node() as node:
         ended = await run("agent", "show", "bob", endpoint=node.endpoint)
@@ -405,6 +417,7 @@ async def test_what_is_not_there_ends_with_1_and_advice() -> None:
     assert "tallystick agent list" in ended.err
 
 
+@pytest.mark.slow
 async def test_checkpoints_are_listed_and_a_wrong_name_says_where() -> None:
     async with shown_node() as node:
         async with tallystick.connect(node.endpoint, namespace="default", actor="tester") as client:
@@ -421,6 +434,7 @@ async def test_checkpoints_are_listed_and_a_wrong_name_says_where() -> None:
     assert "tallystick agent checkpoints" in error_for("CHECKPOINT_NOT_FOUND", "none").advice
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["agent", "list"], ["status"], ["verify", "cluster"]])
 async def test_nobody_there_ends_with_3_and_says_how_to_begin(command: list[str]) -> None:
     ended = await run(*command, "--json", "--timeout", "0.5", endpoint="127.0.0.1:1")

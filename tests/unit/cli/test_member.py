@@ -24,6 +24,7 @@ def ids(ended: Ended) -> list[str]:
     return [str(one["node_id"]) for one in listed if isinstance(one, dict)]
 
 
+@pytest.mark.slow
 async def test_members_for_people_and_for_programs() -> None:
     async with member_nodes() as (control, endpoints):
         control.members = control.members.with_member(Member("l", "l:7420", "l:7421", is_learner=True))
@@ -51,6 +52,7 @@ async def test_members_for_people_and_for_programs() -> None:
     }
 
 
+@pytest.mark.slow
 async def test_a_node_is_added_promoted_and_removed() -> None:
     async with member_nodes() as (_control, endpoints):
         added = await run(*ADD, endpoint=endpoints)
@@ -67,6 +69,7 @@ async def test_a_node_is_added_promoted_and_removed() -> None:
         assert unknown.code == 1 and "MEMBER_NOT_FOUND" in unknown.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", [False, True], ids=["a voter in the end", "a learner in the end"])
 async def test_adding_waits_until_the_node_has_caught_up(learner: bool) -> None:
     async with member_nodes() as (control, endpoints):
@@ -88,6 +91,7 @@ def control_answers(control: FakeControl, *, learner: bool) -> None:
         control.after_add.append(Says(Unavailable("it lacks entries", reason=Reason.LEARNER_BEHIND)))
 
 
+@pytest.mark.slow
 async def test_a_node_that_does_not_come_stays_a_learner() -> None:
     async with member_nodes() as (control, endpoints):
         control.down.add("d")
@@ -98,6 +102,7 @@ async def test_a_node_that_does_not_come_stays_a_learner() -> None:
     assert d is not None and d.is_learner
 
 
+@pytest.mark.slow
 async def test_a_lost_node_is_replaced_and_again_after_an_interruption() -> None:
     async with member_nodes() as (control, endpoints):
         control.down.add("c")
@@ -114,6 +119,7 @@ async def test_a_lost_node_is_replaced_and_again_after_an_interruption() -> None
         assert unknown.code == 1 and "MEMBER_NOT_FOUND" in unknown.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("yes", [False, True])
 async def test_a_majority_is_not_given_away_unasked(yes: bool) -> None:
     async with member_nodes() as (control, endpoints):
@@ -125,6 +131,7 @@ async def test_a_majority_is_not_given_away_unasked(yes: bool) -> None:
     assert yes or ("--yes" in ended.err and "1 of them connected" in ended.err)
 
 
+@pytest.mark.slow
 async def test_whoever_is_down_can_be_removed() -> None:
     async with member_nodes() as (control, endpoints):
         control.down.add("c")
@@ -133,6 +140,7 @@ async def test_whoever_is_down_can_be_removed() -> None:
     assert "c" not in control.members.node_ids
 
 
+@pytest.mark.slow
 async def test_leadership_goes_where_it_is_sent() -> None:
     async with member_nodes() as (control, endpoints):
         people = await run("member", "lead", "b", endpoint=endpoints)
@@ -142,6 +150,7 @@ async def test_leadership_goes_where_it_is_sent() -> None:
     assert control.handed_over_to == ["b", None]
 
 
+@pytest.mark.slow
 async def test_each_failure_has_its_exit_code() -> None:
     async with member_nodes() as (control, endpoints):
         for error, code in (

@@ -77,6 +77,7 @@ def load_modules() -> None:
                 importlib.import_module(module.name)
 
 
+@pytest.mark.slow
 def test_no_converter_forgets_a_field():
     load_modules()
     assert len(CONVERTERS) > 15

@@ -89,6 +89,7 @@ def generator() -> ModuleType:
     return module
 
 
+@pytest.mark.slow
 def test_the_twin_is_fresh_and_rendering_is_deterministic() -> None:
     module = generator()
     text = module.render()
@@ -96,6 +97,7 @@ def test_the_twin_is_fresh_and_rendering_is_deterministic() -> None:
     assert text == module.render()
 
 
+@pytest.mark.slow
 def test_a_new_method_gets_a_twin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     module = generator()
     shutil.copytree(ROOT / "client" / "tallystick", tmp_path, dirs_exist_ok=True)
@@ -240,6 +242,7 @@ def test_a_bad_address_leaves_no_thread_behind() -> None:
     assert threading.active_count() == before
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_wait(cluster: Cluster) -> None:
     started = cluster.start()
     ended = threading.Event()
@@ -270,6 +273,7 @@ def test_ctrl_c_ends_a_wait(cluster: Cluster) -> None:
     assert (output, errors, process.returncode) == ("interrupted\n", "", 0)
 
 
+@pytest.mark.slow
 def test_a_program_that_never_closes_ends(cluster: Cluster) -> None:
     started = cluster.start()
     program = (

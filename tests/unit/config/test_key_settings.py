@@ -58,6 +58,7 @@ def test_a_node_without_peers_needs_no_tls_and_its_key_may_be_in_any_variable(se
     assert "env:" not in repr(config)
 
 
+@pytest.mark.slow
 def test_new_keys_are_private_are_the_settings_that_are_printed_and_are_never_overwritten(tmp_path):
     folder = tmp_path / 'my "keys"'
     made = CliRunner().invoke(main, ["keys", "new", str(folder)])

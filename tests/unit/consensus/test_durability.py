@@ -65,6 +65,7 @@ def test_a_vote_waits_for_the_disk() -> None:
     assert len(bodies(member.replica.pop_deferred_messages(), "vote_reply")) == 1
 
 
+@pytest.mark.slow
 def test_only_a_leaders_entries_leave_before_the_disk_has_them(monkeypatch: pytest.MonkeyPatch) -> None:
     """On every node, while faults strike."""
     seen: list[bool] = []

@@ -17,6 +17,7 @@ from tests.unit.consensus.script_commands import Stage
 SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "consensus").glob("*.txt"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
 def test_script(script: Path) -> None:
     wanted = script.read_text()

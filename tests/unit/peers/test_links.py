@@ -93,6 +93,7 @@ async def test_it_reconnects_after_the_peers_server_restarts(*, tcp: bool) -> No
     assert recorder.changes == [("up", "b"), ("down", "b"), ("up", "b"), ("down", "b")]
 
 
+@pytest.mark.slow
 async def test_a_silent_peer_is_given_up_and_found_again() -> None:
     async with serving("b") as b:
         relay, recorder = Relay(b.port), Recorder()

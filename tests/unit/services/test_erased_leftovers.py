@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 from tallystick_node.access.owned_names import questions_prefix
 from tallystick_node.config.values import ArchiveSetting, S3Location
 from tallystick_node.core.types import Target
@@ -14,6 +16,7 @@ from tallystick_node.storage.files import RealFiles
 from tests.support.key_services import aws, aws_server  # noqa: F401 - fixtures
 
 
+@pytest.mark.slow
 async def test_only_folders_of_the_agent_and_its_questions_are_listed(tmp_path, aws):  # noqa: F811
     locations = [S3Location(bucket, "p", aws.url, aws.region) for bucket in ("of-erasures", "not-created")]
     s3, question = open_client(locations[0]), path_part(questions_prefix("team/a") + "1")

@@ -126,6 +126,7 @@ def test_a_bit_that_rots_in_a_journal_is_found() -> None:
             _journal(files)
 
 
+@pytest.mark.slow
 def test_a_killed_process_loses_no_commit_of_its_database_and_a_power_cut_none_that_was_synced(tmp_path: Path) -> None:
     rng = random.Random(1)
     after: set[int] = set()

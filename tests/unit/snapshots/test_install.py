@@ -171,6 +171,7 @@ def test_the_term_of_a_vote_does_not_lag_behind_the_log(tmp_path: Path, killed: 
     journal.close()
 
 
+@pytest.mark.slow
 def test_a_crash_at_every_operation_leaves_the_old_state_or_leads_to_the_new_one(
     tmp_path: Path, killed: Path, copy: Path
 ) -> None:

@@ -51,6 +51,7 @@ def test_rows_format_and_mode_stay_and_a_copy_left_by_a_crash_is_replaced(path: 
     check_whole(path)
 
 
+@pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root writes files of other users")
 def test_root_leaves_the_file_to_its_owner(path: Path) -> None:
     os.chown(path, 4321, 4322)

@@ -85,6 +85,7 @@ def every_byte_matters(folder, changes):
         path.write_bytes(content)
 
 
+@pytest.mark.slow
 def test_a_change_of_any_byte_is_found(folder):
     every_byte_matters(folder, lambda byte: [bytes([byte ^ 1])])
 

@@ -199,6 +199,7 @@ async def test_a_flush_in_a_new_epoch_returns_the_cursor_of_the_new_document(sha
         assert cursor is not None and cursor.epoch == plan.epoch == 2
 
 
+@pytest.mark.slow
 async def test_an_epoch_that_began_while_the_replica_was_away(shared: Shared, client: Client, tmp_path: Path) -> None:
     """Edits too old to be carried over are made again from what the store remembers."""
     path = tmp_path / "plan.db"
@@ -347,6 +348,7 @@ async def test_a_process_that_goes_on_from_a_snapshot_of_its_machine_writes_unde
     assert shared.content() == {"a": 1, "b": 2, "c": 2, "d": 2, "mine": 3}
 
 
+@pytest.mark.slow
 async def test_what_was_sent_and_not_acknowledged_is_sent_again_as_it_was(
     shared: Shared, client: Client, tmp_path: Path
 ) -> None:

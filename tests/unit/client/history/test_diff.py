@@ -47,6 +47,7 @@ def apply(changes: list[StateChange], document: JSON) -> JSON:
     return holder[0]
 
 
+@pytest.mark.slow
 @given(DOCUMENTS, DOCUMENTS)
 def test_applied_it_gives_the_second(before: JSON, after: JSON) -> None:
     changes = diff(before, after)

@@ -48,6 +48,7 @@ def test_what_is_too_large_for_a_mutation_comes_in_member_by_member(before: JSON
     assert all(len(each.value_json) <= limit - 32 or not isinstance(each.value, dict | list) for each in made)
 
 
+@pytest.mark.slow
 @given(DOCUMENTS, DOCUMENTS)
 @settings(deadline=None)
 def test_what_one_side_changed_is_taken(base: JSON, side: JSON) -> None:
@@ -55,6 +56,7 @@ def test_what_one_side_changed_is_taken(base: JSON, side: JSON) -> None:
         assert same(merged.value, side) and not merged.conflicts
 
 
+@pytest.mark.slow
 @given(DOCUMENTS, DOCUMENTS, DOCUMENTS)
 @settings(deadline=None)
 def test_exchanging_the_sides_exchanges_nothing_else(base: JSON, ours: JSON, theirs: JSON) -> None:

@@ -14,6 +14,8 @@ from tallystick.secrets import AWSSecrets, Vault
 from tests.cluster.harness.planted import new_secret
 from tests.support.key_services import aws, aws_server, vault  # noqa: F401 - fixtures
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811 - fixtures
 NO_SERVER = "127.0.0.1:1"
 OUTSIDE = (

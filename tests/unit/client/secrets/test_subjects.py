@@ -41,7 +41,7 @@ async def secrets_with():
         await client.close()
 
 
-@pytest.fixture(params=["folder", "vault"])
+@pytest.fixture(params=["folder", pytest.param("vault", marks=pytest.mark.slow)])
 def store(request, tmp_path):
     """Return a new object for the same store, as another program has it; with a name, for another store."""
     if request.param == "folder":
@@ -119,6 +119,7 @@ async def test_another_store_is_not_an_erasure(store, secrets_with):
     assert await reason_of(other.unseal(value, mark_erased=True)) == Reason.SUBJECT_KEY_NOT_FOUND
 
 
+@pytest.mark.slow
 async def test_a_store_that_fails_is_not_an_erasure(vault, secrets_with, tmp_path):
     value = await secrets_with(in_vault(vault)).seal(1, subject=ANNA)
     addresses = FreeAddresses()
@@ -164,6 +165,7 @@ def test_an_erasure_that_was_cut_short_holds_when_the_subject_gets_a_new_key(tmp
     assert keys.key_for_reading(old.key_id, 1) is None
 
 
+@pytest.mark.slow
 async def test_engines_that_would_lose_or_keep_keys_are_refused(vault, secrets_with):
     expiring = vault.mount("kv-v2")
     vault.call("POST", f"{expiring}/config", {"delete_version_after": "24h"})

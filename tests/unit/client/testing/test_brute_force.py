@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import permutations, product
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -69,6 +70,7 @@ def _agree(verdict: Verdict, checked: int, expected: bool) -> None:
         assert verdict is (Verdict.VALID if expected else Verdict.INVALID)
 
 
+@pytest.mark.slow
 @given(_histories("read", "read", "write", "cas"))
 @settings(max_examples=600, deadline=None)
 def test_registers(history: list[Operation]) -> None:
@@ -76,6 +78,7 @@ def test_registers(history: list[Operation]) -> None:
     _agree(report.verdict, report.checked, slow_linearizable(history, register()))
 
 
+@pytest.mark.slow
 @given(_histories("read", "increment", "increment"))
 @settings(max_examples=300, deadline=None)
 def test_counters(history: list[Operation]) -> None:
@@ -83,6 +86,7 @@ def test_counters(history: list[Operation]) -> None:
     _agree(report.verdict, report.checked, slow_linearizable(history, counter()))
 
 
+@pytest.mark.slow
 @given(_histories("read", "append", "append"))
 @settings(max_examples=300, deadline=None)
 def test_lists(history: list[Operation]) -> None:
@@ -90,6 +94,7 @@ def test_lists(history: list[Operation]) -> None:
     _agree(report.verdict, report.checked, slow_linearizable(history, append_only_list()))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.floats(0.0, 0.3), st.data())
 @settings(max_examples=300, deadline=None)
 def test_registers_that_are_almost_right(seed: int, undecided_share: float, data: st.DataObject) -> None:
@@ -167,6 +172,7 @@ def test_an_undecided_write_explains_nothing_where_no_revision_is_free() -> None
     assert check_witness([lost, replace(swapped, revision=2)], register()).verdict is Verdict.VALID
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.floats(0.0, 0.5), st.data())
 @settings(max_examples=400, deadline=None)
 def test_the_witness(seed: int, undecided_share: float, data: st.DataObject) -> None:
@@ -176,6 +182,7 @@ def test_the_witness(seed: int, undecided_share: float, data: st.DataObject) -> 
     _agree(report.verdict, report.checked, _slow_witness(history))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10_000), st.floats(0.0, 0.3), st.data())
 @settings(max_examples=200, deadline=None)
 def test_what_the_witness_accepts_is_linearizable(seed: int, undecided_share: float, data: st.DataObject) -> None:
@@ -186,6 +193,7 @@ def test_what_the_witness_accepts_is_linearizable(seed: int, undecided_share: fl
         assert check_linearizability(history, register())
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), TIMES, st.integers(0, 3), st.integers(1, 6), st.booleans()), max_size=6))
 @settings(max_examples=300, deadline=None)
 def test_sessions(drawn: list[tuple[bool, int, int, int, bool]]) -> None:

@@ -146,6 +146,7 @@ def test_a_foreign_operation_is_the_callers_mistake() -> None:
         check_linearizability([_add(1, 1, 0, 1)], register())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("undecided_share", [0.0, 0.02])
 def test_ten_thousand_operations_of_ten_clients(undecided_share: float) -> None:
     history = right_history(1, 10_000, clients=10, keys=10, undecided_share=undecided_share)
@@ -242,6 +243,7 @@ def test_the_same_history_takes_the_same_steps() -> None:
     assert taken() == taken()
 
 
+@pytest.mark.slow
 def test_a_key_whose_search_is_long_leaves_the_others_their_steps() -> None:
     hard = [ok("append", n, None, n, 100 + n, key="hard") for n in range(14)]
     hard.append(ok("read", None, [99], 200, 201, key="hard"))

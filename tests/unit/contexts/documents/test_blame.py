@@ -147,6 +147,7 @@ def test_what_is_empty(asker: Asker) -> None:
     assert not blame(asker, "another").lines
 
 
+@pytest.mark.slow
 def test_a_long_list_is_not_read_by_index(asker: Asker) -> None:
     ada = Replica()
     odd = [b"\x01", [1], Map({"k": 0.5}), Text("é"), float("nan"), 1e300]

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
 from tests.unit.contexts.documents.helpers import FIRST, PLAN, Asker, Replica, guid_of, merge_request
@@ -32,6 +34,7 @@ def main(folder: str, writer: str) -> None:
         print(answered, flush=True)
 
 
+@pytest.mark.slow
 def test_kill_loses_no_answered_merge(tmp_path: Path) -> None:
     answered: dict[int, int] = {}
     for turn in range(ROUNDS):

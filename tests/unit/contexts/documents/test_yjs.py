@@ -8,6 +8,7 @@ import random
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
 from pycrdt import Array, Doc, Map, Text
 
 from tests.support.yjs.client import YjsClient, install_yjs
@@ -58,6 +59,7 @@ def shown(doc: Doc[Any]) -> dict[str, object]:
     return {"tasks": tasks.to_py(), "steps": steps.to_py(), "notes": str(doc.get("notes", type=Text))}
 
 
+@pytest.mark.slow
 async def test_yjs_and_a_desk_make_the_same_of_random_documents(tmp_path: Path) -> None:
     await asyncio.to_thread(install_yjs)
     asker = Asker(tmp_path)

@@ -391,6 +391,7 @@ class Node:
         return reply
 
 
+@pytest.mark.slow
 async def test_equal_nodes_compare_in_a_kilobyte_and_one_difference_costs_kilobytes() -> None:
     digests = {document(number): hashlib.sha256(b"%d" % number).digest()[:16] for number in range(20_000)}
     ours, theirs = Node(digests), Node(dict(digests))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.fuzz.run import run
 
 
+@pytest.mark.slow
 def test_hostile_updates_do_no_harm() -> None:
     report = run(20, inputs=2500)
     assert report.findings == []

@@ -37,6 +37,7 @@ from tests.unit.storage.encryption.database_helpers import (
 from tests.wait import until
 
 
+@pytest.mark.slow
 async def test_documents_and_their_copy_are_encrypted_also_after_a_crash(tmp_path, monkeypatch):
     monkeypatch.setenv("A_MASTER_KEY", "hidden-master")
     monkeypatch.setenv("VAULT_TOKEN", "hidden-token")
@@ -74,6 +75,7 @@ async def test_documents_with_another_key_stop_the_node_and_are_not_renamed(tmp_
     assert content(tmp_path) == {**before, "LOCK": b""}
 
 
+@pytest.mark.slow
 async def test_a_quarantined_update_and_its_record_are_encrypted(tmp_path):
     request = merge(b"abort")
     request.merge.edit.actor = PLANTED

@@ -66,6 +66,7 @@ async def test_too_much_at_once_is_refused_and_the_rest_answered(tmp_path: Path)
         assert len(stored(tmp_path)) == WORKER_REQUESTS
 
 
+@pytest.mark.slow
 async def test_bytes_under_way_are_bounded(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         asked = [asyncio.ensure_future(supervisor.ask(merge(b"u" * (1 << 20)))) for _ in range(40)]
@@ -110,6 +111,7 @@ async def test_what_is_under_way_fails_when_the_worker_dies(tmp_path: Path) -> N
         assert stored(tmp_path) == [b"next"]
 
 
+@pytest.mark.slow
 async def test_a_poisonous_update_is_set_aside_and_no_other(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         poison, others = merge(b"abort it"), [merge(b"u%d" % number) for number in range(5)]
@@ -137,6 +139,7 @@ async def test_a_poisonous_update_is_set_aside_and_no_other(tmp_path: Path) -> N
         assert supervisor.status.restarts == 0  # a node that starts again knows it still
 
 
+@pytest.mark.slow
 async def test_sigkill_alone_convicts_nobody_until_it_happens_again_and_again(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         for death in range(1, 4):
@@ -180,6 +183,7 @@ async def refused(supervisor: Supervisor, request: Request) -> None:
                 return
 
 
+@pytest.mark.slow
 async def test_a_worker_that_spins_is_killed_and_what_it_spins_at_refused(tmp_path: Path) -> None:
     async with running(tmp_path, silent_s=0.5) as supervisor:
         await refused(supervisor, merge(b"spin"))

@@ -69,6 +69,7 @@ async def whole(supervisor: Supervisor) -> pycrdt.Doc[pycrdt.Map[object]]:
     return doc
 
 
+@pytest.mark.slow
 def test_no_answered_merge_is_lost_by_kills(tmp_path: Path) -> None:
     async def agent(supervisor: Supervisor, writer: int, merged: dict[str, int]) -> None:
         doc = pycrdt.Doc[pycrdt.Map[object]](client_id=writer)
@@ -147,6 +148,7 @@ async def two_on(folder: Path) -> AsyncIterator[tuple[Supervisor, Supervisor]]:
             await asyncio.wait((task,))
 
 
+@pytest.mark.slow
 def test_a_worker_waits_for_one_that_is_not_quite_gone(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with two_on(tmp_path) as (one, other):

@@ -56,6 +56,7 @@ async def test_a_bucket_that_is_not_there_is_said(store: str) -> None:
         await S3Archive(S3Location("nowhere", "", store, "us-east-1")).put(NAME, b"x")
 
 
+@pytest.mark.slow
 async def test_a_store_that_does_not_answer_is_said() -> None:
     location = S3Location(BUCKET, "", "http://127.0.0.1:9", "us-east-1")
     with pytest.raises(ArchiveError, match="Could not connect"):

@@ -22,6 +22,8 @@ from tallystick_node.storage.encryption.master_keys import open_master_key
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
 from tests.support.key_services import aws, aws_server, softhsm, vault  # noqa: F401 - fixtures
 
+pytestmark = pytest.mark.slow
+
 # ruff: noqa: F811 - fixtures
 
 KEY = os.urandom(32)

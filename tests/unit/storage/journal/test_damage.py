@@ -70,6 +70,7 @@ ENCRYPTED_RUNS = [  # all data look the same when they are encrypted
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encrypted", "data", "change"), RUNS + ENCRYPTED_RUNS, indirect=["encrypted"])
 def test_every_changed_byte_is_refused(data: str, change: str) -> None:
     files = journal_in_memory(DATA[data])
@@ -136,6 +137,7 @@ def test_a_tail_torn_at_any_length_is_cut(tmp_path: Path) -> None:
     torn_at_any_length(RealFiles(), tmp_path, overwrite, at_once=1)
 
 
+@pytest.mark.slow
 def test_a_flush_torn_at_any_length_is_cut_to_whole_records() -> None:
     files = MemoryFiles(random.Random(0))
     torn_at_any_length(files, FOLDER, files.overwrite, at_once=4)

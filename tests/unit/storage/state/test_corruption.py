@@ -496,6 +496,7 @@ def test_reads_of_the_sound_state(sound: dict[str, Sound], tmp_path: Path, state
     assert found.count(MISSING) == missing  # of agents: one key, and the deletions of those that are there; a child
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "change", "step", "first"),
     [pytest.param(*run, marks=() if (*run[:2], run[3]) in SHORT else pytest.mark.long) for run in RUNS],

@@ -15,6 +15,8 @@ from tallystick_node.storage.state.database import Database
 from tests.support.failing_disk import FailingDisk
 from tests.unit.storage.state.helpers import append, apply_each, set_op
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[4]
 
 PROGRAM = """

@@ -73,6 +73,7 @@ def gate(database: Database, threads: ThreadPoolExecutor, monkeypatch: pytest.Mo
     held.let_go.set()
 
 
+@pytest.mark.slow
 def test_a_copy_is_the_state_at_its_index(database: Database, tmp_path: Path) -> None:
     before = rows_digest(database.path)
     copy = tmp_path / f"{EXPORT_PREFIX}1"

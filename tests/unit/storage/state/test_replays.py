@@ -27,6 +27,7 @@ def wanted(database, seq, agent="a"):
     return Wanted(log, seq, point.hash, point.oldest_seq)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
