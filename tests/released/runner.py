@@ -33,8 +33,8 @@ FOR_EXAMPLES = ("langgraph-checkpoint-sqlite",)
 class Checks:
     """Runs installations and checks as processes, and remembers which have failed."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, at_once: int) -> None:
+        self.folder, self.places = folder, asyncio.Semaphore(at_once)
         self.failed: list[str] = []
         # Many processes import the same modules, so they keep their bytecode. Their temporary files go with the folder.
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {"TMPDIR": str(folder)}
@@ -86,25 +86,28 @@ class Checks:
 
     async def check(self, python: Path | str, script: str, *words: object, of: str = "") -> None:
         name = " ".join([script, *([f"from {of}"] if of else map(str, words))])
-        await self.step(name, (python, HERE / script, *words))
+        async with self.places:
+            await self.step(name, (python, HERE / script, *words))
 
 
 async def all_checks(checks: Checks, *, is_quick: bool) -> None:
-    """Run two sequences of checks side by side. They use different ports."""
+    """Run three sequences of checks side by side. They use different ports."""
     new = sys.executable
     parts = ["surface"] if is_quick else []
 
-    async def data_and_programs() -> None:
+    async def second_release() -> None:
         if python := await checks.install_frameworks():
             await checks.check(python, "v0_2/program", *parts)
             await checks.check(python, "v0_2/opens", "frameworks")
         await checks.check(new, "v0_2/opens", "folder", "encrypted", "cluster")
+
+    async def first_release() -> None:
+        await checks.check(new, "opens")
         await checks.check(new, "program", *parts)
 
     async def upgrades() -> None:
         if old := await checks.install_release("0.2.0"):
             await checks.check(new, "rolling", old, new, of="0.2.0")
-        await checks.check(new, "opens")
         if not is_quick and (old := await checks.install_release("0.1.0")):
             for script in ("rolling", "rolling-access", "mixed"):
                 await checks.check(new, script, old, new, of="0.1.0")
@@ -112,8 +115,8 @@ async def all_checks(checks: Checks, *, is_quick: bool) -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     async with asyncio.TaskGroup() as group:
-        group.create_task(data_and_programs())
-        group.create_task(upgrades())
+        for sequence in (upgrades, first_release, second_release):
+            group.create_task(sequence())
 
 
 def main() -> int:
@@ -125,7 +128,7 @@ def main() -> int:
             sys.exit(f"This clone lacks commit {COMMITS[version]}, release {version}. Fetch the whole history with `git fetch --unshallow`.")
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="released-", ignore_cleanup_errors=True) as folder:
-        checks = Checks(Path(folder))
+        checks = Checks(Path(folder), at_once=3 if is_quick else 2)  # Examples have short deadlines, so they get more CPU.
         try:
             asyncio.run(all_checks(checks, is_quick=is_quick))
         except (KeyboardInterrupt, asyncio.CancelledError):
