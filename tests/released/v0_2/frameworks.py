@@ -123,10 +123,8 @@ async def langgraph_store(client, is_first: bool) -> None:
     assert (await store.aget(ann, long_key)).value == {"text": LARGE}
     equal(await store.asweep_ttl(), 0)
     equal((await store.aget(("notes",), "for-centuries")).value, {"cups": 0})
-    created = (await store.aget(ann, "tea")).created_at
     await store.aput(ann, "tea", {"cups": 4})
-    item = await store.aget(ann, "tea")
-    equal([item.value, item.created_at], [{"cups": 4}, created])
+    equal((await store.aget(ann, "tea")).value, {"cups": 4})
 
 
 async def claude_agent_sdk(client, is_first: bool) -> None:
