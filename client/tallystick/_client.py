@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from pathlib import Path
@@ -27,6 +26,7 @@ from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.tls import TLS
+from tallystick._shield import shield
 from tallystick._store_keys import store_keys_of
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
@@ -419,7 +419,7 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
         the caller is cancelled, closing finishes in the background.
         """
         self._calls.use_loop()
-        await asyncio.shield(self._close())
+        await shield(self._close())
 
     async def _close(self) -> None:
         await self._calls.background.close()

@@ -15,6 +15,7 @@ from typing import Final, NoReturn
 import grpc
 
 from tallystick._pem import read_pem
+from tallystick._shield import shield
 from tallystick.errors import NoLeader
 from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.api.call_frames import FramesAddress, server_context
@@ -201,7 +202,7 @@ class Node:
             self._fatal.set_exception(error)
 
     async def _until_fatal(self) -> None:
-        await asyncio.shield(self._fatal)
+        await shield(self._fatal)
 
     async def _close_clients(self) -> None:
         self._parts.feed.close()

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from tallystick._shield import shield
 from tallystick.errors import TallystickError
 
 T = TypeVar("T")
@@ -91,7 +92,7 @@ class Background:
 
     async def _answer(self, task: asyncio.Task[T], give_back: Callable[[T], Awaitable[object]] | None, agent: str) -> T:
         try:
-            return await asyncio.shield(task)
+            return await shield(task)
         except asyncio.CancelledError:
             if not task.cancelled():
                 await self._end(asyncio.create_task(_end(task, give_back)), agent)

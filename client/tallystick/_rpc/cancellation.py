@@ -15,6 +15,8 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import TypeVar
 
+from tallystick._shield import shield
+
 T = TypeVar("T")
 
 
@@ -53,7 +55,7 @@ async def run_uncancelled(work: Coroutine[object, object, T]) -> T:
     """
     task = asyncio.ensure_future(work)
     try:
-        return await asyncio.shield(task)
+        return await shield(task)
     except asyncio.CancelledError:
         while not task.done():
             with suppress(asyncio.CancelledError):

@@ -24,6 +24,7 @@ from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
+from tallystick._shield import shield
 from tallystick.errors import (
     Corrupt,
     Denied,
@@ -72,7 +73,7 @@ class PendingAppend:
             Undecided: the stream failed, and this append may have been applied.
         """
         self._asked = True
-        return await asyncio.shield(self._future)  # cancelling the caller must not cancel the append
+        return await shield(self._future)  # cancelling the caller must not cancel the append
 
 
 class _Item:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from tallystick._private_files import make_private_folder
+from tallystick._shield import shield
 from tallystick._store_file import StoreFile
 from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick._system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
@@ -163,7 +164,7 @@ class SqliteStore:
             if self._commit is None:
                 self._start()
             if self._commit is not None:
-                await asyncio.shield(self._commit)
+                await shield(self._commit)
 
     async def close(self) -> None:
         try:
@@ -199,7 +200,7 @@ class SqliteStore:
             self._commit = None
 
     async def _on_thread(self, function: Callable[[], T]) -> T:
-        return await asyncio.shield(asyncio.get_running_loop().run_in_executor(self._thread, function))
+        return await shield(asyncio.get_running_loop().run_in_executor(self._thread, function))
 
     # On the SQLite thread.
 

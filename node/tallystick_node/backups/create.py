@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick import __version__
+from tallystick._shield import shield
 from tallystick.errors import Corrupt, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.backups import file
@@ -164,7 +165,7 @@ class Backups:
                 await asyncio.sleep(_POLL_S)
         finally:
             if not copied:
-                await asyncio.shield(self._drop(target))
+                await shield(self._drop(target))
 
     async def _drop(self, target: Path) -> None:
         asked = worker_pb2.CopyDatabase(file=str(target), drop=True)

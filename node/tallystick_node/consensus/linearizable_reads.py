@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from tallystick._shield import shield
 from tallystick.errors import Reason, TallystickError, Unavailable
 
 
@@ -50,7 +51,7 @@ class ReadBarrier:
         shared = self._next
         if self._running is None:
             self._start()
-        await asyncio.shield(shared)
+        await shield(shared)
 
     def _start(self) -> None:
         shared, self._next = self._next, None

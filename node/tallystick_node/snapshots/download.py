@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 import grpc
 
 from tallystick._rpc.cancellation import raise_if_cancelled
+from tallystick._shield import shield
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
 from tallystick_node.host import Host
 from tallystick_node.peers.counters import Refusal
@@ -187,7 +188,7 @@ class _SnapshotFileWriter:
     async def discard_unless_finished(self) -> None:
         """Remove an incomplete file, even if the task is cancelled meanwhile."""
         if not self._finished:
-            await asyncio.shield(asyncio.ensure_future(self._discard()))
+            await shield(self._discard())
 
     async def _discard(self) -> None:
         if self._job is not None:
@@ -196,7 +197,7 @@ class _SnapshotFileWriter:
 
     async def _run(self, job: Callable[[], None]) -> None:
         self._job = asyncio.ensure_future(asyncio.to_thread(job))
-        await asyncio.shield(self._job)
+        await shield(self._job)
 
     def _open(self) -> None:
         self._file = self._files.open_append(self._target)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from tallystick._shield import shield
 from tallystick_node.storage.encryption.data_keys import FileKey
 from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.encryption.databases import database_key
@@ -119,7 +120,7 @@ class SnapshotCopies:
             self._database.commit()
         making = asyncio.ensure_future(asyncio.to_thread(self._copy, path))
         try:
-            yield await asyncio.shield(making)
+            yield await shield(making)
         except DatabaseDamagedError as error:
             self._on_damage(error)
             raise

@@ -13,6 +13,7 @@ from google.adk.sessions import BaseSessionService, Session, State
 from google.adk.sessions.base_session_service import GetSessionConfig, ListSessionsResponse
 
 from tallystick._client import Client
+from tallystick._shield import shield
 from tallystick.integrations._connection import Connected, Connection, Store
 from tallystick.integrations._values import unpack
 from tallystick.integrations.google_adk import _reads, _writes
@@ -111,7 +112,7 @@ class TallystickSessionService(Connected, BaseSessionService):
             task = asyncio.create_task(self._append(session, complete))
             self._appends.add(task)
             task.add_done_callback(self._forget)
-            await asyncio.shield(task)
+            await shield(task)
         return list(events)
 
     async def flush(self) -> None:

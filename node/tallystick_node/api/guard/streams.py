@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import grpc
 from google.protobuf.message import DecodeError
 
+from tallystick._shield import shield
 from tallystick.errors import Denied, Reason, TallystickError
 from tallystick_node.access import guard_limits
 from tallystick_node.access.active_rules import RECHECK
@@ -70,7 +71,7 @@ class GuardedStream(GrpcContext):
         if self._first_write is None:  # gRPC notes only after a write that it has sent the headers, so it must finish
             self._first_write = asyncio.ensure_future(self._context.write(message))
             self._first_write.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-            await asyncio.shield(self._first_write)
+            await shield(self._first_write)
         else:
             await self._context.write(message)
         if self._call.stream is not None:

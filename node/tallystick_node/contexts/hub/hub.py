@@ -17,6 +17,7 @@ import itertools
 from collections.abc import Callable, Coroutine
 from typing import Final, NamedTuple, TypeAlias
 
+from tallystick._shield import shield
 from tallystick.errors import NotFound, Reason, TallystickError, Unavailable
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
@@ -144,7 +145,7 @@ class DocumentHub:
             Unavailable: WORKER_DOWN, the update may or may not have been merged; CONTEXT_SEALED, BEHIND,
                 CONTEXT_DAMAGED; OVERLOADED.
         """
-        return await asyncio.shield(self.start_merge(document, merge, sender))
+        return await shield(self.start_merge(document, merge, sender))
 
     def start_merge(
         self, document: ContextId, merge: worker_pb2.Merge, sender: Subscription | None = None
@@ -173,7 +174,7 @@ class DocumentHub:
             self._notify_subscribers(document, response.done.merged, response.done.merged.update, None, is_local=True)
             return response.done.merged
 
-        await asyncio.shield(self._start(ask()))
+        await shield(self._start(ask()))
         return done[0]
 
     # Quorum acknowledgements.

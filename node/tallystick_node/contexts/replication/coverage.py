@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from tallystick._shield import shield
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COVERED_DOCUMENTS
 
@@ -78,7 +79,7 @@ class Coverage:
             future = self._diffs[key] = asyncio.get_running_loop().create_future()
         self._ask(node_id, document)
         try:
-            await asyncio.shield(future)
+            await shield(future)
         finally:
             if self._diffs.get(key) is future:
                 del self._diffs[key]

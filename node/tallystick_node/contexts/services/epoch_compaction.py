@@ -19,6 +19,7 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from tallystick._shield import shield
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.access.active_rules import RECHECK
@@ -119,7 +120,7 @@ class EpochCompaction:
             )
         finally:
             if begun is None:
-                await asyncio.shield(undo_seal(self._decided, sealed, actor))
+                await shield(undo_seal(self._decided, sealed, actor))
         extra = {"event": "context_epoch_started", "guid": record.guid.hex(), "epoch": begun.epoch}
         log.info("a context started a new epoch", extra=extra)
         bytes_after = len(base)

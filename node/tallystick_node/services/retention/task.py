@@ -17,6 +17,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeVar
 
+from tallystick._shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
 from tallystick_node.access.active_rules import without_recheck
 from tallystick_node.core.retention_types import CompactResult, RetentionPolicy
@@ -178,7 +179,7 @@ class RetentionTask:
         self._alone = task
         task.add_done_callback(lambda _: self._one_at_a_time.release())
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def _run(self) -> None:
         while True:

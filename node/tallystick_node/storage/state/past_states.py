@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
+from tallystick._shield import shield
 from tallystick.errors import Overloaded
 from tallystick_node.core.access import Checked
 from tallystick_node.core.agent_deletions import DeleteAgents
@@ -133,7 +134,7 @@ class PastStates:
             task = asyncio.create_task(self._make(log_number, seq, hash_), name="rebuild a state")
             self._in_flight[hash_] = task
             task.add_done_callback(lambda ended: self._ended(hash_, ended))
-        return await asyncio.shield(task)
+        return await shield(task)
 
     def clear(self) -> None:
         """Drop all cached states."""

@@ -17,6 +17,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tallystick._shield import shield
 from tallystick.errors import Overloaded
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import load_json
@@ -251,7 +252,7 @@ class StateReader:
         else:
             work = asyncio.to_thread(self._replay.forward, self._sql.path, rows)
             self._moving = asyncio.create_task(work, name="replay a log")
-            await asyncio.shield(self._moving)
+            await shield(self._moving)
 
     def _start_for(self, line: Sequence[AncestrySegment], wanted: Wanted) -> int:
         """Return the seq of the best state to replay from: this reader's, a snapshot, or the oldest one."""
