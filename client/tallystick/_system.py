@@ -29,6 +29,8 @@ CAN_FORK: Final = IS_LINUX
 SOCKET_PATH_BYTES: Final = 107 if IS_LINUX else 103
 """Longest path of a Unix socket."""
 
+_MFD_CLOEXEC: Final = 1
+
 OPEN_OR_CREATE: Final[int] = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0)
 """Flags for `os.open`. Without the last one, Windows takes the file for text."""
 
@@ -123,12 +125,22 @@ def memory_file(content: bytes) -> Iterator[str]:
     Raises:
         OSError: the system has no such files.
     """
-    if not hasattr(os, "memfd_create"):
-        raise OSError("no files in memory here")
-    with os.fdopen(os.memfd_create("tallystick"), "wb") as file:
+    with os.fdopen(_create_memory_file(), "wb") as file:
         file.write(content)
         file.flush()
         yield f"/proc/self/fd/{file.fileno()}"
+
+
+def _create_memory_file() -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("tallystick")
+    if IS_LINUX:  # Pythons that were built for an old C library, such as conda's, lack the function
+        import ctypes
+
+        create = getattr(ctypes.CDLL(None), "memfd_create", None)
+        if create is not None and (descriptor := int(create(b"tallystick", _MFD_CLOEXEC))) >= 0:
+            return descriptor
+    raise OSError("this system has no files in memory")
 
 
 def tcp_info(connection: socket.socket, size_bytes: int) -> bytes:
