@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -115,7 +116,7 @@ def test_a_late_answer_to_a_renewal_does_not_revive_a_replaced_claim() -> None:
     assert [(claim.epoch, claim.is_held) for claim in state.claims[1]] == [(1, False), (3, True)]
 
 
-TestClaiming = Claiming.TestCase
+TestClaiming = pytest.mark.slow(Claiming.TestCase)
 TestClaiming.settings = settings(
     max_examples=80, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TypeVar
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -262,7 +263,7 @@ SETTINGS = settings(
 )
 TestCountersAndSets = CountersAndSets.TestCase
 TestRegisters = Registers.TestCase
-TestListsAndTexts = ListsAndTexts.TestCase
+TestListsAndTexts = pytest.mark.slow(ListsAndTexts.TestCase)
 TestMapsAndBoards = MapsAndBoards.TestCase
 TestCountersAndSets.settings = SETTINGS
 TestRegisters.settings = SETTINGS

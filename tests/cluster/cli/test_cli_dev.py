@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import select
 import signal
 import socket
 import sys
@@ -14,16 +13,19 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 import tallystick
 from tallystick import ops
 from tallystick_node.cli.dev import _Dev, plan
 from tallystick_node.cli.errors import CliError
+from tests.support.processes import has_ended
+from tests.wait import until_sync
 
 DEADLINE_S = 60.0
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="pidfd, and the death signal, are Linux's"),
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the death signal"),
 ]
 
 
@@ -63,7 +65,7 @@ class Dev:
         self.process = process
         self.endpoints = ",".join(f"127.0.0.1:{port + 10 * i}" for i in range(count))
         self.greeting = ""
-        self.watched: dict[str, int] = {}
+        self.watched: dict[str, psutil.Process] = {}
 
     async def until(self, pattern: str) -> str:
         """What it prints up to a line that matches."""
@@ -79,10 +81,10 @@ class Dev:
     async def ready(self) -> None:
         self.greeting = await self.until(r"Ready\.")
         for node, pid in re.findall(r"^([a-i]) +(?:leader|follower) .* (\d+) +\S+ *$", self.greeting, re.MULTILINE):
-            self.watched[node] = os.pidfd_open(int(pid))
+            self.watched[node] = psutil.Process(int(pid))
 
     def send(self, node: str, number: signal.Signals) -> None:
-        signal.pidfd_send_signal(self.watched[node], number)
+        self.watched[node].send_signal(number)
 
     async def end(self, number: signal.Signals) -> tuple[int | None, str]:
         """Signals it as a terminal would, its whole process group; its exit code and what else it printed."""
@@ -92,11 +94,7 @@ class Dev:
 
     def children_gone(self) -> bool:
         """Whether all its nodes have ended, within the deadline."""
-        return all(select.select([watched], [], [], DEADLINE_S)[0] for watched in self.watched.values())
-
-    def close(self) -> None:
-        for watched in self.watched.values():
-            os.close(watched)
+        return until_sync(lambda: all(map(has_ended, self.watched.values())), within_s=DEADLINE_S)
 
 
 @asynccontextmanager
@@ -109,7 +107,6 @@ async def dev(data: Path, port: int, *flags: str, count: int = 3) -> AsyncIterat
         if process.returncode is None:
             process.kill()  # its nodes go with it
             await process.communicate()
-        made.close()
 
 
 async def test_up_used_stopped_and_found_again(tmp_path: Path) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import logging
 import os
-import select
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from click.testing import CliRunner
 
@@ -19,6 +19,8 @@ from tallystick_node.cli import logs, main
 from tallystick_node.cli.errors import ExitCode
 from tallystick_node.config.settings import ENVIRONMENT_PREFIX, SETTINGS
 from tallystick_node.config.values import ConfigError
+from tests.support.processes import has_ended
+from tests.wait import until_sync
 
 
 @pytest.fixture(autouse=True)
@@ -149,13 +151,10 @@ def test_a_child_dies_with_a_parent_that_is_killed() -> None:
     assert parent.stdin is not None
     pid, armed = parent.stdout.readline().split()
     assert armed == "armed"
-    watched = os.pidfd_open(int(pid))
-    try:
-        parent.kill()
-        parent.communicate(timeout=10)
-        assert select.select([watched], [], [], 10)[0] == [watched], "the child lives on"
-    finally:
-        os.close(watched)
+    child = psutil.Process(int(pid))
+    parent.kill()
+    parent.communicate(timeout=10)
+    until_sync(lambda: has_ended(child), "the child has ended", within_s=10)
 
 
 def test_a_child_whose_parent_died_before_it_asked_does_not_start(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tallystick._forking import ForkedProcess, start_forked
@@ -92,13 +93,11 @@ sys.stdin.read()
     )  # fmt: skip
     assert starter.stdin is not None and starter.stdout is not None
     pid = int(starter.stdout.readline())
-    watched = os.pidfd_open(pid)
     try:
-        signal.pidfd_send_signal(watched, signal.SIGSTOP)
+        psutil.Process(pid).suspend()
         starter.kill()
         starter.wait(WITHIN_S)
         until_sync(lambda: not Path(f"/proc/{pid}").exists())
     finally:
-        os.close(watched)
         starter.stdin.close()  # its fork ends
         starter.stdout.close()

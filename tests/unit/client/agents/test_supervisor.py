@@ -12,6 +12,7 @@ from typing import cast
 import pytest
 
 from tallystick import Agent, Client, Lease, Supervisor, supervise
+from tallystick._rpc.background import Background
 from tallystick._rpc.environment import SystemEnvironment
 from tallystick.agents.supervisor import AgentState, Program
 
@@ -52,6 +53,7 @@ class FakeClient:
         self.outside = SystemEnvironment()
         self.outside.rng = cast("Random", self)
         self.steps = SimpleNamespace(retries=set(), failures={}, completions=0)
+        self._calls = SimpleNamespace(background=Background())
 
     def agent(self, _name: str) -> FakeClient:
         return self

@@ -10,7 +10,7 @@ import statistics
 import tarfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -128,7 +128,7 @@ def test_a_file_of_version_0_1_0_is_opened_and_can_be_opened_by_it_again(tmp_pat
                 (tmp_path / Path(member.name).name).write_bytes(data.extractfile(member).read())
 
     def released() -> tuple[list[tuple[object, ...]], dict[str, bytes]]:
-        with sqlite3.connect(path) as db:  # as version 0.1.0 reads it
+        with closing(sqlite3.connect(path)) as db, db:  # as version 0.1.0 reads it
             values = {
                 key: db.execute("SELECT value FROM meta WHERE name = ?", (key,)).fetchone()[0]
                 for key in (*outbox_file._NEW, "format", "owner", "id")
@@ -146,7 +146,7 @@ def test_a_file_of_version_0_1_0_is_opened_and_can_be_opened_by_it_again(tmp_pat
     assert len(file.entries()) == len(rows) and file.base() is not None
     file.close()
     assert released() == before
-    with sqlite3.connect(path) as db:  # and writes it
+    with closing(sqlite3.connect(path)) as db, db:  # and writes it
         db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", ("offline", values["offline"]))
         assert db.execute("SELECT count(*) FROM meta").fetchone() == (len(values),)
         assert "WITHOUT ROWID" not in db.execute("SELECT sql FROM sqlite_master WHERE name = 'meta'").fetchone()[0]
@@ -232,6 +232,6 @@ def test_a_process_that_dies_leaves_what_it_had_written(tmp_path: Path) -> None:
     (tmp_path / "copy-a.outbox").rename(tmp_path / "copied.outbox")
     with opened(tmp_path / "copied.outbox") as file:
         assert [entry.key for entry in file.entries()] == ["k1"]
-    with sqlite3.connect(tmp_path / "copied.outbox") as db:
+    with closing(sqlite3.connect(tmp_path / "copied.outbox")) as db, db:
         assert db.execute("PRAGMA integrity_check").fetchone() == ("ok",)
     db.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,7 @@ def forget(asker: Asker, guid: bytes = PLAN) -> worker_pb2.Done:
 def alter(asker: Asker, statement: str) -> None:
     """Damages rows as a disk would: behind the desk's back."""
     asker.desk.close()
-    with sqlite3.connect(asker.folder / FILE_NAME) as connection:
+    with closing(sqlite3.connect(asker.folder / FILE_NAME)) as connection, connection:
         assert connection.execute(statement).rowcount > 0
     connection.close()
     asker.desk = DocumentStore(asker.folder, **asker.options)

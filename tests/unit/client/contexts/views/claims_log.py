@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from tallystick._model.json import JSON
 from tallystick._model.log import Appended, Consistency, Operation, OperationKind, Revision, Snapshot
+from tallystick._rpc.background import Background
 from tallystick.contexts.views.claims import Claims
 from tallystick.errors import Conflict, Unavailable, Undecided
 
@@ -32,6 +33,13 @@ class Log:
         self.seq += 1
 
 
+class _WithoutTasks(Background):
+    """Releases in the caller's coroutine, because most of these tests step through coroutines without an event loop."""
+
+    async def complete(self, request, agent=""):
+        return await request
+
+
 class Program:
     """One program with its clocks; the log as it reaches it. Time is in seconds, `skew_s` what its wall clock adds."""
 
@@ -45,7 +53,7 @@ class Program:
         """What others append between the next read and the next append."""
         self.is_slow = False
         """Each message waits until somebody sends on the coroutine that sent it."""
-        self.claims = Claims(self, self, actor=name.split("-")[0], holder=name)
+        self.claims = Claims(self, self, actor=name.split("-")[0], holder=name, background=_WithoutTasks())
 
     def clock(self) -> float:
         return self.now_s[0]
