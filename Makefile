@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-long test-console console-picture test-integrations test-wheel test-deploy test-image sim guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-wheel test-deploy test-image sim guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -36,11 +36,16 @@ test-slow: setup   ## what `test-all` has beyond `test`
 	$(BIN)/python -m pytest -m 'slow and not long'
 
 # All other tests with real nodes run only on the default transports (tests/plugins/transports.py).
-ON_OLD_TRANSPORTS := smoke/test_failover.py
-ON_STREAM_TRANSPORT := smoke/test_failover.py
+ON_STREAM_TRANSPORT := smoke/test_failover.py access/test_access_guard.py agents/test_bad_input.py agents/test_reads.py \
+	operations/test_rolling_restart.py
+ON_OLD_TRANSPORTS := $(ON_STREAM_TRANSPORT) smoke/test_context_board.py access/test_tls.py agents/test_watch.py \
+	faults/test_durability.py operations/test_members.py
 test-transports: setup   ## some tests with real nodes again, on the older transports
 	TEST_TRANSPORTS=old $(BIN)/python -m pytest $(addprefix tests/cluster/,$(ON_OLD_TRANSPORTS))
 	TEST_TRANSPORTS=stream $(BIN)/python -m pytest $(addprefix tests/cluster/,$(ON_STREAM_TRANSPORT))
+
+test-under-load: setup   ## the tests with real nodes ROUNDS times, while every core is busy; or ONLY=path
+	$(BIN)/python -m tests.under_load $(or $(ROUNDS),3) $(or $(ONLY),tests/cluster tests/chaos tests/power)
 
 test-long: setup   ## the long tests alone: searches over seeds, every byte changed
 	$(BIN)/python -m pytest -m long --timeout 900
