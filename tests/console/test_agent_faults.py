@@ -195,7 +195,8 @@ def released_node(tmp_path):
     if source.returncode:
         pytest.skip(f"commit {RELEASED}, the released version, is not in this clone")
     with tarfile.open(fileobj=io.BytesIO(source.stdout)) as files:
-        files.extractall(tmp_path, filter="data")
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
+        files.extractall(tmp_path)
     addresses = FreeAddresses()
     address, peer = next(addresses), next(addresses)
     flags = ["--node-id=a", "--cluster-id=old", "--data-folder=data", f"--member=a={peer},{address}"]
