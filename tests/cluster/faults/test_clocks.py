@@ -49,12 +49,17 @@ async def test_one_wrong_clock_removes_no_history_and_dates_no_entry(tmp_path: P
         for number in range(MUTATIONS):
             await agent.append(ops.set("/n", number))
         await client.retention.set(RetentionPolicy(max_age_s=30 * 86_400))
-        if await cluster.wait_for_leader() != "b":
-            await client.members.transfer_leadership("b")
+
+        async def let_b_lead() -> None:
+            if await cluster.wait_for_leader() != "b":
+                await client.members.transfer_leadership("b")
+
+        await let_b_lead()
         clock.write_text("+400d\n")
         seen: list[int] = []
 
         async def has_run_twice_since() -> bool:
+            await let_b_lead()  # only the leader runs retention, and a busy machine can cause an election
             status = await cluster.status("b")
             if status is not None and status.retention is not None and "CLOCK_SKEW" in status.alarms:
                 assert "400 days ahead" in status.alarm_reasons["CLOCK_SKEW"]
