@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -20,8 +20,10 @@ PEER = worker_pb2.ORIGIN_PEER
 
 
 @pytest.fixture
-def asker(tmp_path: Path) -> Asker:
-    return Asker(tmp_path)
+def asker(tmp_path: Path) -> Iterator[Asker]:
+    made = Asker(tmp_path)
+    yield made
+    made.desk.close()
 
 
 def sent_early(asker: Asker, requests: Sequence[worker_pb2.Request]) -> list[int]:
@@ -120,6 +122,7 @@ def test_kill_between_telling_and_the_commit_leaves_a_log_without_a_gap(tmp_path
     assert asker.merge(Replica(FIRST + 2).set("mine", 1), writer=FIRST + 2).number == 2
     assert asker.merge(Replica(FIRST + 1).set("theirs", 1), origin=PEER).number == 3
     assert asker.json() == b'{"tasks":{"mine":1,"n":0,"theirs":1}}'
+    asker.desk.close()
 
 
 if __name__ == "__main__":
