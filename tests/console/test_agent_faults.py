@@ -196,7 +196,7 @@ def released_node(tmp_path):
         pytest.skip(f"commit {RELEASED}, the released version, is not in this clone")
     with tarfile.open(fileobj=io.BytesIO(source.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
-        files.extractall(tmp_path)
+        files.extractall(tmp_path)  # noqa: S202 - the filter is set above
     addresses = FreeAddresses()
     address, peer = next(addresses), next(addresses)
     flags = ["--node-id=a", "--cluster-id=old", "--data-folder=data", f"--member=a={peer},{address}"]
