@@ -32,8 +32,9 @@ from tallystick.secrets.references import (
 )
 
 _PEM_LABEL: Final = r"[A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
-_PEM_BODY: Final = r"(?:[A-Za-z0-9+/=:,.\s]++|\\++[nrt/]|-(?!----))*+"  # ends at the next header, if not before
-_PEM_LINES: Final = r"(?:(?:\s|\\++[nr])*+[A-Za-z0-9+/=]{16,}+)++"  # of a key whose end was cut off
+# Repeated groups are atomic, not possessive, because Python before 3.11.5 matches the possessive form wrongly.
+_PEM_BODY: Final = r"(?>(?:[A-Za-z0-9+/=:,.\s]++|\\++[nrt/]|-(?!----))*)"  # ends at the next header, if not before
+_PEM_LINES: Final = r"(?>(?:(?>(?:\s|\\++[nr])*)[A-Za-z0-9+/=]{16,}+)+)"  # of a key whose end was cut off
 _KINDS: Final = {
     "tallystick-token": re.compile(r"tly_[0-9a-f]{8}_[A-Za-z0-9_-]{43}"),
     "private-key": re.compile(f"-----BEGIN {_PEM_LABEL}(?:{_PEM_BODY}-----END {_PEM_LABEL}|{_PEM_LINES})", re.ASCII),
