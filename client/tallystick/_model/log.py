@@ -15,7 +15,7 @@ from tallystick._model.brief import brief, brief_fields
 from tallystick._model.causality import Observed
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
-from tallystick._model.pickled import set_fields
+from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
 
@@ -115,6 +115,7 @@ class SeqRange:
     last: int
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Mutation:
     """One entry of a log, before it is appended. Create it with `Mutation.of` or `Mutation.event`.
@@ -142,8 +143,6 @@ class Mutation:
 
     __repr__ = brief_fields
 
-    __setstate__ = set_fields
-
     @classmethod
     def of(cls, *operations: Operation, cause: str = "", trace_id: str = "", schema_version: int = 0) -> Mutation:
         """Create a mutation of the state. The operations are applied in order, all or none."""
@@ -169,6 +168,7 @@ class Mutation:
         return decode(self.payload_json)
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class DecidedMutation:
     """A committed mutation: an entry of an agent's log.
@@ -192,8 +192,6 @@ class DecidedMutation:
     append_index: int = 0
 
     __repr__ = brief_fields
-
-    __setstate__ = set_fields
 
     @property
     def kind(self) -> str:
@@ -221,6 +219,7 @@ class DecidedMutation:
         return to_time(self.time_unix_ms)
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Appended:
     """The result of an append, whose mutations are on the disks of a majority.
@@ -242,8 +241,6 @@ class Appended:
     checkpoint: Checkpoint | None = None
 
     __repr__ = brief_fields
-
-    __setstate__ = set_fields
 
     @property
     def time(self) -> datetime:

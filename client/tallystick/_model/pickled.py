@@ -4,14 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields
+from typing import TypeVar
+
+T = TypeVar("T")
 
 
-def set_fields(value: object, state: Sequence[object]) -> None:
-    """Set the fields of a frozen dataclass; those that were added since get their defaults.
+def reads_older_pickles(kind: type[T]) -> type[T]:
+    """Let a frozen dataclass load pickles that lack its newest fields. Those fields get their defaults.
 
-    Example:
-        __setstate__ = set_fields
+    It must stand above `@dataclass`, which before Python 3.11.4 replaces a `__setstate__` of the class.
     """
+    kind.__setstate__ = _set_fields  # type: ignore[attr-defined]
+    return kind
+
+
+def _set_fields(value: object, state: Sequence[object]) -> None:
     complete = type(value)(*state)
     for field in fields(complete):  # type: ignore[arg-type]  # it is a dataclass
         object.__setattr__(value, field.name, getattr(complete, field.name))

@@ -13,7 +13,7 @@ from typing import Final
 
 from tallystick._model.json import JSONLike, check_text
 from tallystick._model.log import Consistency, Operation
-from tallystick._model.pickled import set_fields
+from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import NotFound, Reason
 from tallystick.payloads.payloads import Payloads
 from tallystick.steps.change import ChangeWriter, Migrate, StepChange
@@ -40,6 +40,7 @@ _ALPHABET: Final = "-./0123456789:@ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqr
 _FIRST_LETTERS: Final = "".join(filter(str.isalnum, _ALPHABET))
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class BegunStep:
     """The answer to `begin`: the step, and whether the caller may run its side effect.
@@ -53,8 +54,6 @@ class BegunStep:
     step: Step
     is_granted: bool
     may_change_state: bool = False
-
-    __setstate__ = set_fields
 
     @property
     def is_ambiguous(self) -> bool:

@@ -12,7 +12,7 @@ from tallystick._model import convert
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, JSONLike, PayloadRef, decode, to_time
 from tallystick._model.log import Revision
-from tallystick._model.pickled import set_fields
+from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Corrupt
 from tallystick.steps.large_results import payload_reference
 from tallystick.v1 import step_pb2
@@ -53,6 +53,7 @@ class StepError:
         return cls(_truncate(kind, _ERROR_TYPE_BYTES), _truncate(redact(text), ERROR_BYTES))
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Step:
     """The newest attempt at a step.
@@ -84,8 +85,6 @@ class Step:
     result_json: bytes = b""
     error: StepError | None = None
     refused_change_json: bytes = b""
-
-    __setstate__ = set_fields
 
     @property
     def refused_change(self) -> JSON:
