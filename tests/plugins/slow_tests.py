@@ -17,6 +17,8 @@ CPU_S = 2.0
 ELAPSED_S = 10.0
 SMOKE_FACTOR = 5
 """A smoke test starts real nodes, so its limits are this many times as high."""
+HYPOTHESIS_FACTOR = 2
+"""The first property test in each worker also pays for the start of Hypothesis, which takes about two seconds."""
 
 _BEGAN = pytest.StashKey()
 
@@ -24,6 +26,12 @@ _BEGAN = pytest.StashKey()
 def _now():
     """Return the CPU time so far and the time of a steady clock, in seconds."""
     return sum(os.times()[:4]), time.monotonic()
+
+
+def _factor(item):
+    if is_smoke(item.nodeid):
+        return SMOKE_FACTOR
+    return HYPOTHESIS_FACTOR if item.get_closest_marker("hypothesis") else 1
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -36,7 +44,7 @@ def pytest_runtest_makereport(item, call):
     report = yield
     if call.when == "teardown" and not any(map(item.get_closest_marker, ("slow", "long"))):
         cpu_s, elapsed_s = (now - began for now, began in zip(_now(), item.stash[_BEGAN], strict=True))
-        factor = SMOKE_FACTOR if is_smoke(item.nodeid) else 1
+        factor = _factor(item)
         if cpu_s > CPU_S * factor or elapsed_s > ELAPSED_S * factor:
             report.too_slow = (cpu_s, elapsed_s)  # xdist carries it from the worker with the report
     return report

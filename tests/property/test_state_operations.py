@@ -67,7 +67,6 @@ def test_pointers_round_trip(tokens: list[str]) -> None:
     assert parse_pointer(format_pointer(tuple(tokens))) == tuple(tokens)
 
 
-@pytest.mark.slow
 @given(VALUES)
 def test_canonical_json_round_trips(value: JsonValue) -> None:
     text = canonical_json(value)
