@@ -28,7 +28,7 @@ WITHIN_S = 5.0
 
 def _links() -> LocalNetwork:
     addresses = {node_id: f"127.0.0.1:{number}" for number, node_id in enumerate("abcd", start=1)}
-    return LocalNetwork(addresses, addresses, (f"127.0.0.1:{port}" for port in range(100, 200)))
+    return LocalNetwork(addresses, addresses, FreeAddresses())
 
 
 def _cut(links: LocalNetwork) -> set[str]:
