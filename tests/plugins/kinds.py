@@ -27,7 +27,7 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.slow)
         if not has_processes(item.nodeid):
             continue
-        # The tests of a file share a cluster, so they run in sequence on one worker.
+        # The tests of a file share a cluster, so they run in sequence on one worker. Those in deploy/ start their own.
         if not item.nodeid.startswith("tests/deploy/"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
         if not is_smoke(item.nodeid):

@@ -9,6 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tallystick.errors import Invalid, NotFound, Overloaded, Reason, Unavailable
@@ -16,6 +17,7 @@ from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.contexts.limits import WORKER_REQUESTS
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
+from tests.support.processes import has_ended
 from tests.unit.contexts.worker.fake_worker import BAD_DOCUMENT, DAMAGED, DATA_BYTES, NEWER
 from tests.unit.contexts.worker.helpers import GUID, WITHIN_S, diff, merge, running, stored
 from tests.wait import until
@@ -245,17 +247,8 @@ async def test_a_worker_dies_with_its_node(tmp_path: Path) -> None:
         stdout=asyncio.subprocess.PIPE,
     )
     assert holder.stdout is not None
-    pid = int(await holder.stdout.readline())
-    assert is_alive(pid)
+    worker = psutil.Process(int(await holder.stdout.readline()))
+    assert not has_ended(worker)
     holder.kill()
     await holder.wait()
-    await until(lambda: not is_alive(pid), "the worker is gone")
-
-
-def is_alive(pid: int) -> bool:
-    """Whether a process runs; one that nobody waits for any more does not."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return stat.rpartition(")")[2].split()[0] not in "ZX"
+    await until(lambda: has_ended(worker), "the worker is gone")
