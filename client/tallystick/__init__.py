@@ -140,6 +140,7 @@ if TYPE_CHECKING:
     from tallystick.runs.decorator import step
     from tallystick.runs.pause import Pause
     from tallystick.runs.question import Question
+    from tallystick.runs.retry import GiveUp
     from tallystick.schemas.registry import Schemas
     from tallystick.steps.steps import Steps
     from tallystick.steps.turn import Turn
@@ -246,6 +247,7 @@ _NAMES: Final = {
         "RetentionPolicy",
     ),
     "runs.decorator": ("step",),
+    "runs.retry": ("GiveUp",),
     "runs.pause": ("Pause",),
     "runs.question": ("Question",),
     "schemas.registry": ("Schemas",),
@@ -321,6 +323,7 @@ __all__ = [
     "Event",
     "Evidence",
     "ForkedEvent",
+    "GiveUp",
     "Happened",
     "History",
     "Invalid",

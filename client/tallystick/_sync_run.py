@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from tallystick.errors import Invalid, Unavailable, Undecided
-from tallystick.runs.calls import is_async
+from tallystick.runs.calls import check_not_generator, is_async
 
 if TYPE_CHECKING:
     from tallystick._sync_portal import Portal
@@ -22,25 +22,29 @@ def run_sync(
     portal: Portal,
     inner: Agent,
     function: Callable[..., ResultT],
+    /,
     *args: object,
     resume: bool,
     ttl_s: float,
+    **kwargs: object,
 ) -> ResultT:
     """Run a plain function as `Agent.run` does a coroutine function.
 
     Raises:
         Invalid: it is a coroutine function.
     """
+    check_not_generator(function)
     if is_async(function):
         raise Invalid("the function of a run must be a plain one; for an `async def`, use tallystick.connect")
-    block = inner._begin_run(function, args, resume=resume, ttl_s=ttl_s, submit=portal.submit)  # noqa: SLF001
-    scope = portal.run(block.__aenter__())
+    block = inner._begin_run(function, args, kwargs, resume=resume, ttl_s=ttl_s, submit=portal.submit)  # noqa: SLF001
+    execution = portal.run(block.__aenter__())
     try:
-        with scope.entered():
-            result = function(agent, *args)
+        if execution.scope is not None:
+            with execution.scope.entered():
+                execution.result = function(agent, *args, **kwargs)
     except BaseException as error:
         with suppress(Unavailable, Undecided):  # the function has closed the client
             portal.run(block.__aexit__(type(error), error, error.__traceback__))
         raise
     portal.run(block.__aexit__(None, None, None))
-    return result
+    return cast("ResultT", execution.result)

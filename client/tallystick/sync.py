@@ -27,6 +27,7 @@ from collections.abc import (
     Sequence,
     ValuesView,
 )
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from os import PathLike
 from pathlib import Path
@@ -785,13 +786,19 @@ class SyncAgent:
         )
 
     def run(
-        self, function: Callable[..., ResultT], *args: object, resume: bool = True, ttl_s: float = DEFAULT_TTL_S
+        self,
+        function: Callable[..., ResultT],
+        *args: object,
+        resume: bool = True,
+        ttl_s: float = DEFAULT_TTL_S,
+        **kwargs: object,
     ) -> ResultT:
         """Run a function whose steps (`tallystick.step`) happen once, also if the program is killed and started again.
 
-        The function is called with this agent and `args`. The run continues the last one of the same function with the
-        same arguments, unless that has ended: steps that have a result return it without a call. A failed run is
-        continued by the next call.
+        The function is called with this agent and the arguments. The run continues the last one of the same function
+        with the same arguments, unless that has ended. The function then runs again from the top, and its steps,
+        questions and child runs return or raise what they did before. A failed run is continued by the next call, which
+        tries the failed step again; `raise tallystick.GiveUp(error)` ends it for good.
 
         Example:
             def support(agent, tickets):
@@ -804,19 +811,19 @@ class SyncAgent:
         `supervise`, or in a block of `lease`, it uses that one.
 
         Args:
-            args: JSON, or what Pydantic converts to it.
+            args, kwargs: JSON, or what Pydantic converts to it.
             resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
             ttl_s: duration of the lease.
 
         Returns:
-            What the function returns. It is not stored.
+            What the function returns. It is stored only by another run that has called this one.
 
         Raises:
             StaleOwner: another client has taken over the agent.
             Invalid: the function has no name, an argument is not JSON, or the function is not of the client's kind: the
                 asyncio client runs coroutine functions, the blocking one plain functions.
         """
-        return run_sync(self, self._portal, self._inner, function, *args, resume=resume, ttl_s=ttl_s)
+        return run_sync(self, self._portal, self._inner, function, *args, resume=resume, ttl_s=ttl_s, **kwargs)
 
     def ask(
         self,
@@ -840,8 +847,8 @@ class SyncAgent:
             id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
                 The question then ends with `Client.withdraw`, or with its agent.
             response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
-            timeout_s: how long to wait; the question stays open. With 0, only look for an answer, so that other runs
-                of the agent can continue meanwhile.
+            timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
+                timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.
 
         Returns:
             The answer: `True` or `False`, or JSON that fits the schema.
@@ -853,10 +860,24 @@ class SyncAgent:
         """
         return self._portal.run(self._inner.ask(question, id=id, response_schema=response_schema, timeout_s=timeout_s))
 
-    def use_run(self) -> None:
-        """Make this thread part of the agent's run: `ThreadPoolExecutor(initializer=agent.use_run)`.
+    def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
+        """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
 
-        Otherwise the functions that a pool calls are not steps. `asyncio.to_thread` does not need it.
+        The threads of an ordinary pool are outside the run, so their calls are not steps.
+
+        Example:
+            with agent.executor(8) as pool:
+                summaries = list(pool.map(summarize, pages))
+
+        Args:
+            max_workers: the number of threads, as for `ThreadPoolExecutor`.
+        """
+        return self._inner.executor(max_workers)
+
+    def use_run(self) -> None:
+        """Make this thread part of the agent's run, for threads that `executor` has not started.
+
+        Its calls then belong to the run itself, even if a step has started the thread.
 
         Raises:
             RuntimeError: the agent has no run.

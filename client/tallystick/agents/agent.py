@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike
@@ -26,13 +27,13 @@ from tallystick.leases.lease import DEFAULT_TTL_S, Lease
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
-from tallystick.runs.calls import is_async
+from tallystick.runs.calls import check_not_generator, is_async
 from tallystick.runs.holder import holder_name
 from tallystick.runs.lease import RunLease
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Questions
-from tallystick.runs.runs import Runs, Submit
-from tallystick.runs.scope import Scope
+from tallystick.runs.runs import Execution, Runs, Submit
+from tallystick.runs.threads import RunExecutor
 from tallystick.v1 import branch_pb2, erasure_pb2, state_pb2
 
 ResultT = TypeVar("ResultT")
@@ -97,12 +98,14 @@ class Agent(HistoryRemover):
         *args: object,
         resume: bool = True,
         ttl_s: float = DEFAULT_TTL_S,
+        **kwargs: object,
     ) -> ResultT:
         """Run a function whose steps (`tallystick.step`) happen once, also if the program is killed and started again.
 
-        The function is called with this agent and `args`. The run continues the last one of the same function with the
-        same arguments, unless that has ended: steps that have a result return it without a call. A failed run is
-        continued by the next call.
+        The function is called with this agent and the arguments. The run continues the last one of the same function
+        with the same arguments, unless that has ended. The function then runs again from the top, and its steps,
+        questions and child runs return or raise what they did before. A failed run is continued by the next call, which
+        tries the failed step again; `raise tallystick.GiveUp(error)` ends it for good.
 
         Example:
             async def support(agent, tickets):
@@ -115,26 +118,29 @@ class Agent(HistoryRemover):
         `supervise`, or in a block of `lease`, it uses that one.
 
         Args:
-            args: JSON, or what Pydantic converts to it.
+            args, kwargs: JSON, or what Pydantic converts to it.
             resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
             ttl_s: duration of the lease.
 
         Returns:
-            What the function returns. It is not stored.
+            What the function returns. It is stored only by another run that has called this one.
 
         Raises:
             StaleOwner: another client has taken over the agent.
             Invalid: the function has no name, an argument is not JSON, or the function is not of the client's kind: the
                 asyncio client runs coroutine functions, the blocking one plain functions.
         """
+        check_not_generator(function)
         if not is_async(function):
             raise Invalid(
                 "the function of a run must be an `async def`; for a plain one, use tallystick.sync",
                 metadata={"field": "function"},
             )
-        async with self._begin_run(function, args, resume=resume, ttl_s=ttl_s) as scope:
-            with scope.entered():
-                return await function(self, *args)
+        async with self._begin_run(function, args, kwargs, resume=resume, ttl_s=ttl_s) as execution:
+            if execution.scope is not None:
+                with execution.scope.entered():
+                    execution.result = await function(self, *args, **kwargs)
+        return cast("ResultT", execution.result)
 
     async def ask(
         self,
@@ -158,8 +164,8 @@ class Agent(HistoryRemover):
             id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
                 The question then ends with `Client.withdraw`, or with its agent.
             response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
-            timeout_s: how long to wait; the question stays open. With 0, only look for an answer, so that other runs
-                of the agent can continue meanwhile.
+            timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
+                timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.
 
         Returns:
             The answer: `True` or `False`, or JSON that fits the schema.
@@ -171,10 +177,24 @@ class Agent(HistoryRemover):
         """
         return await self._runs.ask(question, id, response_schema, timeout_s)
 
-    def use_run(self) -> None:
-        """Make this thread part of the agent's run: `ThreadPoolExecutor(initializer=agent.use_run)`.
+    def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
+        """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
 
-        Otherwise the functions that a pool calls are not steps. `asyncio.to_thread` does not need it.
+        The threads of an ordinary pool are outside the run, so their calls are not steps.
+
+        Example:
+            with agent.executor(8) as pool:
+                summaries = list(pool.map(summarize, pages))
+
+        Args:
+            max_workers: the number of threads, as for `ThreadPoolExecutor`.
+        """
+        return RunExecutor(max_workers)
+
+    def use_run(self) -> None:
+        """Make this thread part of the agent's run, for threads that `executor` has not started.
+
+        Its calls then belong to the run itself, even if a step has started the thread.
 
         Raises:
             RuntimeError: the agent has no run.
@@ -418,17 +438,18 @@ class Agent(HistoryRemover):
         self,
         function: Callable[..., object],
         args: tuple[object, ...],
+        kwargs: Mapping[str, object],
         *,
         resume: bool,
         ttl_s: float,
         submit: Submit | None = None,
-    ) -> AbstractAsyncContextManager[Scope]:
+    ) -> AbstractAsyncContextManager[Execution]:
         def make(fence: WriteEpoch, wait_s: float) -> Lease:
             holder = holder_name(self._actor, self._calls.outside.new_key())
             return Lease(self._calls, self._ref, fence, actor=self._actor, holder=holder, ttl_s=ttl_s, wait_s=wait_s)
 
         lease = RunLease(self.name, self._fence, make)
-        return self._runs.begin(function, args, lease, resume=resume, submit=submit)
+        return self._runs.begin(function, args, kwargs, lease, resume=resume, submit=submit)
 
     def _line(self) -> LogClient:
         def on_fork(forked: Agent) -> LogClient:

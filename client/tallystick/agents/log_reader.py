@@ -20,6 +20,7 @@ from tallystick.agents.checkpoint_search import CheckpointSearch, conditions
 from tallystick.agents.parts import Parts, count
 from tallystick.agents.state_reads import StateReads, log_points
 from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.runs.scope import record_use
 from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.pydantic_models import ModelT, TypedSnapshot, as_model
 from tallystick.schemas.version_cache import has_no_state
@@ -114,6 +115,8 @@ class LogReader:
             Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
         """
         request = self._at(checkpoint, seq, time, at_turn=at_turn)
+        if request.WhichOneof("at") != "seq":  # The state at a seq is the same in every execution of a run.
+            record_use(self.namespace, self._name, self._branch)
         request.tail_limit = tail
         if path or paths is not None or last is not None:
             return await StateReads(self._paged(consistency, timeout_s), self._ref, Parts(path, paths, last)).one(

@@ -23,6 +23,7 @@ from tallystick.agents.log_reader import LogReader
 from tallystick.errors import AlreadyExists, Invalid, Reason, Refused
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease
 from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.runs.scope import record_use
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.steps.arguments import StepArguments
@@ -154,6 +155,8 @@ class LogWriter(LogReader):
         if metadata is not None and checkpoint is None:
             raise Invalid("metadata belong to a checkpoint: give it a name", metadata={"field": "metadata"})
         versions, log = self._calls.versions, (self.name, self.branch)
+        if idempotency_key is None:
+            record_use(self.namespace, *log)
         chain = versions.to_check(self.name, mutations)
         if chain is not None:
             expected_seq = await self._migrator().ready(

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Protocol
 
 from tallystick._model.json import JSON
-from tallystick.runs.final_errors import mark_final
-from tallystick.runs.question import Question
+from tallystick.errors import Invalid, Reason
+from tallystick.runs.question import Question, check_answer
 from tallystick.runs.questions import Questions
+from tallystick.runs.retry import mark_final
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +36,22 @@ class AskingPeople:
         self._questions = questions
 
     async def ask(self, question: Question, timeout_s: float | None) -> JSON:
-        """Return the answer to a question. The log has the command that answers it."""
+        """Return the answer to a question. The log has the command that answers it.
+
+        Nodes don't check answers. If a client has written one that does not fit, the question is asked anew.
+        """
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        answer = await self._ask(question, timeout_s)
+        while not _fits(question, answer):
+            log.warning(
+                "the answer to question %s of agent %s does not fit, and is dropped", question.id, question.agent
+            )
+            await self._questions.withdraw(question.agent, question_id=question.id)
+            answer = await self._ask(question, timeout_s and max(0.0, began_s + timeout_s - loop.time()))
+        return answer
+
+    async def _ask(self, question: Question, timeout_s: float | None) -> JSON:
         await self._questions.ask(question)
         log.warning("agent %s has a question; answer it with: %s", question.agent, self._questions.command(question))
         try:
@@ -48,3 +65,11 @@ class AskingPeople:
         """End the questions of a run."""
         _, name, branch = agent
         await self._questions.withdraw(name, branch=branch, run=run)
+
+
+def _fits(question: Question, answer: JSON) -> bool:
+    try:
+        check_answer(question, answer)
+    except Invalid as error:
+        return error.reason is not Reason.SCHEMA_VIOLATION  # Without the library for schemas, it cannot be checked.
+    return True

@@ -6,24 +6,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from types import FunctionType
 from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
+from tallystick.runs import pitfalls
 from tallystick.runs.names import check_label, function_name, once_name
+from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
 from tallystick.runs.values import Types, argument_json, to_json
-
-ATTEMPTS: Final = 5
-"""How often a failing step is tried in one call, unless `attempts` says otherwise."""
 
 EFFECT_KEY: Final = "effect_key"
 STATE: Final = "state"
 _FILLED: Final = frozenset({EFFECT_KEY, STATE})
+_USUAL_RETRY: Final = RetryPolicy()
 _OWNERS: Final = frozenset({"self", "cls"})
 
 _names: Final[dict[str, frozenset[tuple[str, str]]]] = {}
@@ -44,7 +47,7 @@ class StepFunction:
     label: str
     name: str | None
     once_per: tuple[str, ...]
-    attempts: int
+    retry: RetryPolicy
     signature: inspect.Signature
     accepts: inspect.Signature
     types: Types = field(repr=False)
@@ -71,11 +74,34 @@ class StepFunction:
             TypeError: they do not fit the function.
             Invalid: one of them cannot be converted to JSON.
         """
-        bound = self.accepts.bind(*args, **kwargs)
+        bound = self._bind(args, kwargs)
+        passed = set(bound.arguments)
         bound.apply_defaults()
-        first = next(iter(self.accepts.parameters), "")
-        given = {name: value for name, value in bound.arguments.items() if not (name == first and name in _OWNERS)}
-        return StepCall(self, bound.arguments, {name: self._to_json(name, value) for name, value in given.items()})
+        given = {}
+        for name, value in bound.arguments.items():
+            if name == self.owner_parameter:
+                continue
+            try:
+                given[name] = self._to_json(name, value)
+            except Invalid:
+                if name in passed:  # Otherwise it is a default such as the marker NOT_GIVEN, which says nothing.
+                    raise
+        return StepCall(self, bound.arguments, given)
+
+    @property
+    def owner_parameter(self) -> str | None:
+        """The name of its parameter `self` or `cls`, or None."""
+        first = next(iter(self.accepts.parameters), None)
+        return first if first in _OWNERS else None
+
+    def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
+        try:
+            return self.accepts.bind(*args, **kwargs)
+        except TypeError as error:
+            text = f"step {self.label}: {error}"
+            if filled := " and ".join(f"`{name}`" for name in self.signature.parameters if name in _FILLED):
+                text += f". The run fills {filled}: don't pass it, or rename the parameter if it means something else"
+            raise TypeError(text) from None
 
     def once_name(self, values: Sequence[object]) -> str:
         """Return the name of the step that happens once for these values of `once_per`."""
@@ -134,15 +160,44 @@ class StepCall:
     def run_plain(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
         """Call a plain function and return its result as JSON."""
         bound = self.bound(filled)
-        with scope.entered():
+        with scope.entered(), self._watching_changes():
             return self._result(self.step.function(*bound.args, **bound.kwargs))
 
     async def run_async(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
-        """Call a coroutine function and return its result as JSON."""
-        bound = self.bound(filled)
-        with scope.entered():
-            result = self.step.function(*bound.args, **bound.kwargs)
-            return self._result(await result if inspect.isawaitable(result) else result)
+        """Call a coroutine function and return its result as JSON.
+
+        Raises:
+            TimeoutError: it has taken longer than its `timeout_s`.
+        """
+        bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
+        try:
+            async with asyncio.timeout(timeout_s) as limit:
+                with scope.entered(), self._watching_changes():
+                    result = self.step.function(*bound.args, **bound.kwargs)
+                    return self._result(await result if inspect.isawaitable(result) else result)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        raise TimeoutError(f"step {self.step.label} took longer than {timeout_s} s; its effect may have happened")
+
+    @property
+    def owner(self) -> object:
+        """The object whose method the step is, or None."""
+        owner = self.arguments.get(self.step.owner_parameter or "", getattr(self.step.function, "__self__", None))
+        return None if isinstance(owner, type) else owner
+
+    @contextmanager
+    def _watching_changes(self) -> Iterator[None]:
+        """Warn if the step changes its object or an argument, which its kept result will not do."""
+        before = pitfalls.plain_fields(self.owner)
+        yield
+        changed = [f"self.{name}" for name in pitfalls.differing(before, pitfalls.plain_fields(self.owner))]
+        for name, given in self.given.items():
+            with suppress(Invalid, RuntimeError):  # It is no JSON any more, or another thread is changing it.
+                if isinstance(given, dict | list) and argument_json(self.arguments.get(name, given)) != given:
+                    changed.append(f"its argument {name}")
+        if changed:
+            pitfalls.step_changed(self.step.label, changed)
 
     def _result(self, result: object) -> JSON:
         try:
@@ -158,10 +213,60 @@ def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
 
 
+def is_generator(function: Callable[..., object]) -> bool:
+    """Return whether a call of this object returns a generator, so that its body would run later."""
+    candidates = (function, getattr(function, "__call__", None))  # noqa: B004
+    return any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates)
+
+
+def check_not_generator(function: Callable[..., object]) -> None:
+    """Raise `Invalid` if the function of a run is a generator function."""
+    if is_generator(function):
+        raise Invalid(
+            "the function of a run cannot be a generator function, since its body would run after the run has ended. "
+            "To report progress, put it into a queue or into the agent's state",
+            metadata={"field": "function"},
+        )
+
+
+def has_other_closure(one: object, other: object, depth: int = 3) -> bool:
+    """Return whether two functions have captured different values, as two that one factory has made."""
+    if one is other or not (inspect.isfunction(one) and inspect.isfunction(other)):
+        return False
+    own, others = _captured(inspect.unwrap(one)), _captured(inspect.unwrap(other))
+    return any(_differs(own[name], others[name], depth) for name in own.keys() & others.keys())
+
+
+def _captured(function: FunctionType) -> dict[str, object]:
+    captured = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has no value yet.
+            captured[name] = cell.cell_contents
+    return captured
+
+
+def _differs(one: object, other: object, depth: int) -> bool:
+    if inspect.isfunction(one) and inspect.isfunction(other):  # A nested `def` makes a new object each time.
+        is_same_code = inspect.unwrap(one).__code__ is inspect.unwrap(other).__code__
+        return not is_same_code or (depth > 0 and has_other_closure(one, other, depth - 1))
+    try:
+        return one is not other and bool(one != other)
+    except (TypeError, ValueError):  # as for arrays, whose comparison has no truth value
+        return True
+
+
 def step_function(
-    function: Callable[..., object], *, name: str | None, once_per: str | Sequence[str], attempts: int | None
+    function: Callable[..., object],
+    *,
+    name: str | None,
+    once_per: str | Sequence[str],
+    attempts: int | None,
+    retry: RetryPolicy = _USUAL_RETRY,
 ) -> StepFunction:
     """Check a function and its options, and return it as a step.
+
+    Args:
+        attempts: replaces those of `retry`.
 
     Raises:
         Invalid: the options do not fit the function or each other.
@@ -169,15 +274,18 @@ def step_function(
     signature = inspect.signature(function)
     label = name if name is not None else function_name(function)
     per = (once_per,) if isinstance(once_per, str) else tuple(once_per)
-    _check(function, signature, label, name, per, attempts)
-    has_key = EFFECT_KEY in signature.parameters
+    if attempts is None and per and EFFECT_KEY not in signature.parameters and retry.retry_on is None:
+        attempts = 1  # Nothing would recognize a second call.
+    if attempts is not None:
+        retry = replace(retry, attempts=attempts)
+    _check(function, signature, label, name, per, retry)
     accepts = [each for key, each in signature.parameters.items() if key not in _FILLED]
     return StepFunction(
         function=function,
         label=label,
         name=name,
         once_per=per,
-        attempts=attempts or (1 if per and not has_key else ATTEMPTS),
+        retry=retry,
         signature=signature,
         accepts=signature.replace(parameters=accepts),
         types=Types(function),
@@ -190,21 +298,23 @@ def _check(
     label: str,
     name: str | None,
     per: tuple[str, ...],
-    attempts: int | None,
+    retry: RetryPolicy,
 ) -> None:
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if is_generator(function):
         raise _refused(label, "is a generator function: collect its values, and return them as a list")
     if per and name is None:
         raise _refused(
             label, "has once_per and no name. Give it one that stays, as in step(name=..., once_per=...): "
             "a renamed function would do everything again"
         )  # fmt: skip
-    if EFFECT_KEY in signature.parameters and not per:
-        raise _refused(label, "has an effect_key: say with once_per which argument it happens once for")
     if missing := sorted(set(per) - (set(signature.parameters) - _FILLED)):
         raise _refused(label, f"has no parameter {', '.join(missing)}, which once_per names")
-    if attempts is not None and attempts < 1:
-        raise _refused(label, "has attempts below 1")
+    if (problem := retry.problem()) is not None:
+        raise _refused(label, problem)
+    if retry.timeout_s is not None and not is_async(function):
+        raise _refused(
+            label, "has a timeout_s, but only an `async def` can be interrupted. Give the call inside it a timeout"
+        )
     if name is not None:
         check_label(name)
         _claim(name, function)
@@ -218,7 +328,10 @@ def _claim(name: str, function: Callable[..., object]) -> None:
     known = _names.setdefault(name, places)
     if not known & places:
         other = min(known)
-        raise _refused(name, f"is the name of another step, {other[1]}: each needs its own")
+        raise _refused(
+            name, f"is the name of another step, {other[1]}, and each needs its own. "
+            "If you have only renamed that function in a notebook, restart the kernel"
+        )  # fmt: skip
 
 
 def _refused(label: str, why: str) -> Invalid:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tallystick.errors import Invalid
 from tallystick.runs.calls import EFFECT_KEY, StepFunction, step_function
+from tallystick.runs.frames import shortened
+from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.scope import CURRENT, Scope
-from tallystick.runs.tracebacks import shortened
+from tallystick.runs.threads import check_outside_run
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -77,7 +80,15 @@ def step(function: Callable[P, ResultT], /) -> PlainStep[P, ResultT]: ...
 
 
 @overload
-def step(*, name: str | None = None, once_per: str | Sequence[str] = (), attempts: int | None = None) -> Decorator: ...
+def step(
+    *,
+    name: str | None = None,
+    once_per: str | Sequence[str] = (),
+    attempts: int | None = None,
+    retry_on: RetryOn | None = None,
+    backoff: Backoff = FIRST_PAUSE_S,
+    timeout_s: float | None = None,
+) -> Decorator: ...
 
 
 def step(
@@ -87,11 +98,15 @@ def step(
     name: str | None = None,
     once_per: str | Sequence[str] = (),
     attempts: int | None = None,
+    retry_on: RetryOn | None = None,
+    backoff: Backoff = FIRST_PAUSE_S,
+    timeout_s: float | None = None,
 ) -> Any:
     """Make a function a step: in a run (`Agent.run`), each call happens once, and keeps its result until the run ends.
 
     Outside a run it is the plain function. A run that continues returns the results of equal calls, wherever they are
-    in the code by then. A failed call is tried again after a growing pause.
+    in the code by then. A failed call is tried again after a growing pause. If its last attempt fails too, the run
+    remembers the error, so that code which has caught it takes the same way after a restart.
 
     Example:
         @tallystick.step
@@ -105,11 +120,20 @@ def step(
     Args:
         name: a lasting name, under which a renamed function finds its results.
         once_per: the parameters whose values name a call that happens once in the agent's life, in all of its runs.
-            `send.done(7)` returns whether it has happened. Needs `name`. If the function has a parameter `effect_key`,
-            it gets a key for the service that it calls, which then recognizes a repeated call. Without it, the function
-            is called once, and an interrupted call raises `Conflict`.
-        attempts: how often a failing call is tried; None: 5 times, or once if it has `once_per` and no `effect_key`.
-            Errors of Tallystick, `TypeError`, `NameError` and `AttributeError` are raised at once.
+            `send.done(7)` returns whether it has happened. Needs `name`. Without `effect_key`, the function is called
+            once, and a person is asked whether an interrupted or failed call has happened.
+        attempts: how often a failing call is tried. The default is 5, or 1 for a step that has `once_per` and neither
+            `effect_key` nor `retry_on`. `raise tallystick.GiveUp(error)` ends the attempts early.
+        retry_on: the classes of the errors that are tried again, or a function that gets the error and returns True,
+            False, or the seconds to wait (at most an hour). By default, all are but `TypeError`, `NameError` and
+            `AttributeError`. Errors of Tallystick never are.
+        backoff: the first pause in seconds, which doubles up to a minute; or a function that returns the pause after
+            the attempt with a given number.
+        timeout_s: the time limit of each attempt, for an `async def` only. The attempt then fails with `TimeoutError`,
+            and its effect may have happened.
+
+    If the function has a parameter `effect_key`, it gets a key that is the same for all attempts. Pass it to the
+    service that it calls, which then recognizes a repeated call.
 
     If the function has a parameter `state`, it gets the agent's state: a dict, or the model of the annotation. What it
     changes there is stored in the entry that completes the step.
@@ -123,7 +147,8 @@ def step(
     def decorate(decorated: Callable[..., Any]) -> Any:
         if not callable(decorated):
             raise Invalid("step decorates a function", metadata={"field": "function"})
-        return _wrap(step_function(decorated, name=name, once_per=once_per, attempts=attempts))
+        retry = RetryPolicy(retry_on=retry_on, backoff=backoff, timeout_s=timeout_s)
+        return _wrap(step_function(decorated, name=name, once_per=once_per, attempts=attempts, retry=retry))
 
     return decorate if function is None else decorate(function)
 
@@ -139,14 +164,16 @@ def _plain_step(made: StepFunction) -> tuple[Callable[..., Any], Callable[..., b
     def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            return _call_outside(made, args, kwargs)
+            with _outside_run(made, kwargs):
+                return made.function(*args, **kwargs)
         try:
             return scope.run.call_from_thread(scope, made.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
             raise shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> bool:
-        return _scope(made).run.is_done_from_thread(made, values)
+        scope = _scope(made)
+        return scope.run.is_done_from_thread(scope, made, values)
 
     return call, done
 
@@ -155,26 +182,34 @@ def _async_step(made: StepFunction) -> tuple[Callable[..., Any], Callable[..., D
     async def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            return await _call_outside(made, args, kwargs)
+            with _outside_run(made, kwargs):
+                return await cast("Awaitable[object]", made.function(*args, **kwargs))
         try:
             return await scope.run.call_async(scope, made.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
             raise shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> Done:
-        return Done(_scope(made).run.is_done(made, values))
+        scope = _scope(made)
+        return Done(scope.run.is_done(scope, made, values))
 
     return call, done
 
 
-def _call_outside(made: StepFunction, args: tuple[object, ...], kwargs: dict[str, object]) -> Any:
-    """Call the plain function, since there is no run."""
+@contextmanager
+def _outside_run(made: StepFunction, kwargs: dict[str, object]) -> Iterator[None]:
+    """Call the plain function within the block, since there is no run."""
     if made.takes_key and EFFECT_KEY not in kwargs:
         raise TypeError(
             f"{made.label} gets its effect_key from a run: call it in the function of agent.run. "
-            "A pool of threads needs initializer=agent.use_run"
+            "For a pool of threads, use agent.executor()"
         )
-    return made.function(*args, **kwargs)
+    if made.once_per or made.takes_state:
+        check_outside_run(made.label)
+    try:
+        yield
+    except GiveUp as given_up:
+        raise given_up.error from given_up.error.__cause__
 
 
 def _scope(made: StepFunction) -> Scope:

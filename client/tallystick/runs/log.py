@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
 from tallystick._model.json import JSON, decode
 from tallystick._model.log import Consistency, DecidedMutation, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
+from tallystick.runs.retry import GiveUp
 from tallystick.steps.run_step import NOT_BEGUN
-from tallystick.steps.values import StepStatus
+from tallystick.steps.values import StepStatus, step_of
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -35,11 +36,26 @@ class Begun:
     Attributes:
         result: of a completed step.
         arguments: those that it was begun with, if they were recorded.
+        ended_seq: where it was completed; 0 if that is not known.
+        has_refused_change: it is completed, but its change of the state is still to be made.
     """
 
     is_completed: bool
     result: JSON = None
     arguments: Mapping[str, JSON] | None = None
+    ended_seq: int = 0
+    has_refused_change: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierStep:
+    """A step that an earlier execution of a run has begun."""
+
+    name: str
+    is_completed: bool
+    begun_seq: int
+    ended_seq: int
+    begun_unix_ms: int
 
 
 class RunLog(Protocol):
@@ -53,6 +69,7 @@ class RunLog(Protocol):
         repeats: bool,
         arguments: Mapping[str, JSON] | None = None,
         change: Change | None = None,
+        cause: str = "",
     ) -> JSON:
         """Return the result of a step; run its effect if there is none.
 
@@ -60,7 +77,11 @@ class RunLog(Protocol):
             repeats: also run it if it failed, or if its outcome is unknown. Otherwise raise `Conflict`.
             arguments: recorded before the effect, for `find`.
             change: changes the state in the entry that completes the step.
+            cause: that of its entries, unless it has `arguments`.
         """
+
+    async def cause(self, seq: int) -> str | None:
+        """Return the cause of an entry; None if retention has removed it."""
 
     async def state(self) -> JSON:
         """Return the agent's state."""
@@ -83,9 +104,9 @@ class AgentLog:
         repeats: bool,
         arguments: Mapping[str, JSON] | None = None,
         change: Change | None = None,
+        cause: str = "",
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
-        cause = ""
         if arguments is not None and self._agent.steps.loaded(name) is None:
             stored = decode(self._agent.steps.results.text(dict(arguments)))
             noted = await self._agent.record(CALL, {"step": name, "arguments": stored})
@@ -107,12 +128,39 @@ class AgentLog:
             cause=cause,
         )
 
+    async def earlier(self, run: str) -> list[EarlierStep]:
+        """Return the steps that a run has begun."""
+        found: list[EarlierStep] = []
+        pages = self._agent.steps._pages(Consistency.SESSION, None, prefix=f"{run}:", limit=100)  # noqa: SLF001
+        try:
+            async with aclosing(pages):
+                async for page in pages:
+                    for message in page.steps:
+                        if not message.name.startswith(f"{run}:"):
+                            return found
+                        step = step_of(message)
+                        is_completed = step.status is StepStatus.COMPLETED
+                        found.append(
+                            EarlierStep(step.name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms)
+                        )
+        except NotFound as error:
+            if error.reason is not Reason.AGENT_NOT_FOUND:
+                raise
+        return found
+
+    async def cause(self, seq: int) -> str | None:
+        """Return the cause of an entry; None if retention has removed it."""
+        try:
+            return (await _first(self._agent.log(after_seq=seq - 1, limit=1))).cause
+        except Compacted:
+            return None
+
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""
         return (await self._agent.rehydrate(tail=0)).state
 
     async def find(self, name: str) -> Begun | None:
-        """Return a step that was begun before, or None.
+        """Return a step that was begun before; None if there is none, or if its effect surely did not happen.
 
         Only the holder of the lease writes steps, so a read that includes its own writes is enough.
         """
@@ -125,8 +173,10 @@ class AgentLog:
                 raise
             return None
         if step.status is StepStatus.COMPLETED:
-            return Begun(is_completed=True, result=await self._agent.steps.results.restored(step.result))
-        if step.error == NOT_BEGUN:
+            result = await self._agent.steps.results.restored(step.result)
+            is_refused = bool(step.refused_change_json)
+            return Begun(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
+        if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
         return Begun(is_completed=False, arguments=await self._arguments(step.begun_seq))
 
@@ -162,6 +212,15 @@ class AgentLog:
         # Of an argument that lost a secret for good, the new value is the better one.
         whole = {key: each for key, each in arguments.items() if not (results.guard and results.guard.has_lost(each))}
         return cast("dict[str, JSON]", await results.restored(whole))
+
+
+def returning(result: JSON) -> Effect:
+    """Return the effect of a step that only stores a value."""
+
+    async def effect(effect_key: str) -> JSON:  # noqa: ARG001 - the signature of an effect
+        return result
+
+    return effect
 
 
 async def _first(log: AsyncGenerator[DecidedMutation, None]) -> DecidedMutation:

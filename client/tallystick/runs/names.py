@@ -2,6 +2,7 @@
 
     run::IDENTITY:NUMBER:FUNCTION:CALL:COUNT     a call in a run
     run::IDENTITY:NUMBER.ended                   the run has ended
+    run::IDENTITY:NUMBER:tallystick.KIND:KEY:N   a note of the run (`notes.py`)
     once::NAME:VALUE                             a call that happens once for the agent's life
 
 - IDENTITY stands for the run's function and arguments, CALL for the step's function, arguments and outer step.
@@ -24,6 +25,11 @@ from tallystick.errors import Invalid, Reason
 ONCE: Final = "once::"
 """The first part of the names of steps that happen once in an agent's life."""
 
+NOTE: Final = "tallystick."
+ASK: Final = "ask"
+CHILD: Final = "run/"
+"""What stands for FUNCTION, or begins it, in the names of notes, questions and child runs."""
+
 FIRST_RUN: Final = 99_999_999
 """The number of the first run. Each later one has the number below."""
 
@@ -37,6 +43,8 @@ _VALUE: Final = re.compile(rf"[A-Za-z0-9._/@-]{{1,{_VALUE_CHARS}}}")
 _UNFIT: Final = re.compile(r"[^A-Za-z0-9._/@-]")
 _ENDED: Final = ".ended"
 _LOCALS: Final = "<locals>."
+_SPAWNED_MAIN: Final = "__mp_main__"
+"""The name of the program's module in a process that `multiprocessing` has spawned."""
 
 
 def function_name(function: Callable[..., object]) -> str:
@@ -47,22 +55,59 @@ def function_name(function: Callable[..., object]) -> str:
     Raises:
         Invalid: a lambda has no name.
     """
+    return f"{module_name(function).rpartition('.')[2]}.{_own_name(function)}"
+
+
+def former_name(function: Callable[..., object]) -> str | None:
+    """Return the name under which 0.2.0 stored the calls of a function, if that is another one."""
+    return f"{_SPAWNED_MAIN}.{_own_name(function)}" if _module_of(function) == _SPAWNED_MAIN else None
+
+
+def module_name(function: Callable[..., object]) -> str:
+    """Return the full name of a function's module, as far as it is known for a program: `app.support`."""
+    module = _module_of(function)
+    if module not in ("__main__", _SPAWNED_MAIN):
+        return module
+    main = sys.modules.get(module) or sys.modules["__main__"]
+    spec = getattr(main, "__spec__", None)
+    module = spec.name if spec is not None else PurePath(getattr(main, "__file__", None) or "__main__").stem
+    return module.removesuffix(".__main__")
+
+
+def twin_modules(function: Callable[..., object]) -> frozenset[str]:
+    """Return the other loaded modules that have a function of the same stored name, as `crm.tasks` for `shop.tasks`."""
+    return _twins(_module_of(function), function_name(function), len(sys.modules))
+
+
+def without_partial(function: Callable[..., object]) -> Callable[..., object]:
+    """Return the function within any `functools.partial` around it."""
     while isinstance(function, functools.partial):
         function = function.func
-    module = getattr(function, "__module__", None) or type(function).__module__
-    name = getattr(function, "__qualname__", None) or type(function).__qualname__
+    return function
+
+
+@functools.lru_cache(maxsize=1000)
+def _twins(module: str, name: str, _loaded_modules: int) -> frozenset[str]:
+    file, outermost, *_ = name.split(".")
+    own_path = getattr(sys.modules.get(module), "__file__", None)
+    named = {each: sys.modules.get(each) for each in list(sys.modules) if each.rpartition(".")[2] == file}
+    members = {each: getattr(loaded, "__dict__", {}) for each, loaded in named.items() if each != module}
+    return frozenset(
+        each for each, found in members.items() if outermost in found and found.get("__file__") != own_path
+    )
+
+
+def _module_of(function: Callable[..., object]) -> str:
+    function = without_partial(function)
+    return getattr(function, "__module__", None) or type(function).__module__
+
+
+def _own_name(function: Callable[..., object]) -> str:
+    function = without_partial(function)
+    name: str = getattr(function, "__qualname__", None) or type(function).__qualname__
     if name.endswith("<lambda>"):
         raise Invalid("a lambda has no name to find its results by: use a function", metadata={"field": "function"})
-    return f"{_file_name(module)}.{name.rpartition(_LOCALS)[2]}"
-
-
-def _file_name(module: str) -> str:
-    if module == "__main__":
-        main = sys.modules["__main__"]
-        spec = getattr(main, "__spec__", None)
-        module = spec.name if spec is not None else PurePath(getattr(main, "__file__", None) or module).stem
-        module = module.removesuffix(".__main__")
-    return module.rpartition(".")[2]
+    return name.rpartition(_LOCALS)[2]
 
 
 def check_label(name: str) -> None:
@@ -75,14 +120,23 @@ def check_label(name: str) -> None:
         )
 
 
-def run_identity(function: Callable[..., object], arguments: JSON) -> str:
-    """Return the common part of the names of all runs of a function with these arguments."""
-    return f"run::{digest_of([function_name(function), arguments])}:"
+def run_identity(function: Callable[..., object], arguments: JSON, name: str | None = None) -> str:
+    """Return the common part of the names of all runs of a function with these arguments.
+
+    Args:
+        name: stands for the function, in place of its usual name.
+    """
+    return f"run::{digest_of([name or function_name(function), arguments])}:"
 
 
 def run_name(identity: str, number: int) -> str:
     """Return the name of a run."""
     return f"{identity}{number:08}"
+
+
+def identity_of(run: str) -> str:
+    """Return the identity in the name of a run."""
+    return run.rpartition(":")[0] + ":"
 
 
 def ended_name(run: str) -> str:
@@ -110,6 +164,12 @@ def call_name(run: str, label: str, call: str, count: int) -> str:
         call: digest of function, arguments and outer step.
     """
     return f"{run}:{_UNFIT.sub('-', label)[-LABEL_CHARS:]}:{call}:{count}"
+
+
+def call_parts(name: str) -> tuple[str, str, int]:
+    """Return the label, the digest and the count in the name of a call."""
+    _, label, digest, count = name.rsplit(":", 3)
+    return label, digest, int(count)
 
 
 def once_name(name: str, values: Sequence[JSON]) -> str:

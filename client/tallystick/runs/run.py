@@ -1,6 +1,7 @@
 """A run: a function whose steps keep their results until the run has ended.
 
 - A call is found by its function and arguments, not by its position. So new code finds the results of the old one.
+- A call that has an outcome returns or raises it again (`outcomes.py`).
 - Equal calls are counted, so each happens. Calls inside a step belong to it, and each attempt counts from 1.
 - A step that happens once for the agent's life, and whose outcome is unknown, is repeated with the arguments that it
   was begun with: services refuse a known key with other content.
@@ -9,8 +10,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias, cast
 
@@ -18,23 +22,24 @@ from tallystick._caller_thread import Submit, run_with_callbacks
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
+from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.leases.pause_gate import PauseGate
-from tallystick.runs.calls import EFFECT_KEY, STATE, StepCall, StepFunction
-from tallystick.runs.final_errors import is_final, mark_final
-from tallystick.runs.names import ONCE, call_name, ended_name
+from tallystick.runs import pitfalls
+from tallystick.runs.calls import EFFECT_KEY, STATE, StepCall, StepFunction, has_other_closure
+from tallystick.runs.frames import calling_frame, running_loop
+from tallystick.runs.log import returning
+from tallystick.runs.names import ASK, ONCE, call_name, ended_name, former_name, module_name, twin_modules
+from tallystick.runs.outcomes import Call, Outcomes
 from tallystick.runs.question import Question
-from tallystick.runs.scope import Scope
+from tallystick.runs.retry import GiveUp
+from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import StepState
 
 if TYPE_CHECKING:
     from tallystick.runs.asking import Asking
     from tallystick.runs.log import RunLog
     from tallystick.secrets.guard import Guard
-
-FIRST_PAUSE_S: Final = 0.5
-LONGEST_PAUSE_S: Final = 60.0
-"""Bounds of the pause between two attempts at a step. It doubles each time, with some jitter."""
 
 Invoke: TypeAlias = "Callable[[Scope, StepCall, Mapping[str, object]], Awaitable[JSON]]"
 """Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
@@ -65,6 +70,8 @@ class Run:
         submit: starts a coroutine on the event loop of the client, from another thread.
         gate: holds back its steps during a pause.
         guard: that of the client, if it redacts secrets.
+        module: that of its function.
+        sleep: waits between two attempts.
     """
 
     def __init__(
@@ -77,18 +84,25 @@ class Run:
         submit: Submit[JSON],
         gate: PauseGate,
         guard: Guard | None = None,
+        *,
+        module: str = "",
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self.agent: Final = agent
         self.name: Final = name
         self.has_ended = False
+        self.outcomes: Final = Outcomes(agent[1], name, module, log)
+        self.loop: Final = asyncio.get_running_loop()
+        self.submit: Final = submit
         self._log = log
         self._questions = questions
         self._outside = outside
-        self._loop = asyncio.get_running_loop()
-        self._submit = submit
         self._gate = gate
         self._guard = guard
-        self._once: dict[str, str] = {}
+        self._sleep = sleep
+        self._once: dict[str, tuple[str, StepFunction, object]] = {}
+        self._has_steps = False
+        self._own_use = ""
         self._has_state = asyncio.Lock()
 
     def call_from_thread(self, scope: Scope, call: StepCall) -> object:
@@ -97,7 +111,7 @@ class Run:
         Raises:
             RuntimeError: this is the thread of the event loop, which the function would block.
         """
-        if _running_loop() is self._loop:
+        if running_loop() is self.loop:
             raise RuntimeError(
                 f"{call.step.label} is a plain function, which would block the event loop: "
                 f"use `await asyncio.to_thread({call.step.label.rpartition('.')[2]}, ...)`"
@@ -106,8 +120,9 @@ class Run:
         def plain(inner: Scope, current: StepCall, filled: Mapping[str, object]) -> JSON:
             return current.run_plain(inner, filled)
 
+        caller = scope.caller(is_thread=True)
         result = run_with_callbacks(
-            self._loop, self._submit, lambda here: self.call(scope, call, cast("Invoke", here(plain)))
+            self.loop, self.submit, lambda here: self.call(caller, call, cast("Invoke", here(plain)))
         )
         return call.step.types.convert("return", result)
 
@@ -117,7 +132,7 @@ class Run:
         Raises:
             RuntimeError: this is another event loop than that of the client.
         """
-        if _running_loop() is not self._loop:
+        if running_loop() is not self.loop:
             raise RuntimeError(
                 f"{call.step.label} is a coroutine function, and this run is not on its event loop: "
                 "use tallystick.connect and `async def`, or make it a plain function"
@@ -126,182 +141,240 @@ class Run:
         async def on_loop(inner: Scope, current: StepCall, filled: Mapping[str, object]) -> JSON:
             return await current.run_async(inner, filled)
 
-        return call.step.types.convert("return", await self.call(scope, call, on_loop))
+        return call.step.types.convert("return", await self.call(scope.caller(is_thread=False), call, on_loop))
 
-    async def call(self, scope: Scope, call: StepCall, invoke: Invoke) -> JSON:
+    async def call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step, or return its result if it is known."""
         self.check_running()
-        if not call.step.takes_state:
-            return await self._call(scope, call, invoke)
-        if scope.has_state:
-            raise RuntimeError(
-                f"{call.step.label} takes the state inside a step that has it: pass it on as an argument"
-            )
-        async with self._has_state:
-            return await self._call(scope, call, invoke)
+        step = step_call.step
+        if step.takes_state and caller.scope.has_state:
+            raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
+        self._has_steps = True
+        if self._own_use:
+            pitfalls.used_agent_outside_steps(self._own_use)
+        with outside_runs():
+            identify = self._once_call if step.once_per else self._plain_call
+            call = await self.outcomes.recall(identify(caller, step_call))
+            if call.is_kept:
+                return call.result
+            async with self.outcomes.making(call), self._has_state if step.takes_state else nullcontext():
+                try:
+                    return await self._make(call, step_call, invoke)
+                except GiveUp as given_up:
+                    error = given_up.error
+                raise error
 
-    async def _call(self, scope: Scope, call: StepCall, invoke: Invoke) -> JSON:
-        if not call.step.once_per:
-            digest = digest_of([call.step.label, scope.inside, call.given])
-            name = call_name(self.name, call.step.label, digest, scope.count(digest))
-            return await self._repeat(call, lambda _: self._attempt(scope, name, call, invoke))
-        name = call.once_name()
-        if self._once.setdefault(name, call.digest) != call.digest:
-            raise Invalid(
-                f"step {name!r} was called with other arguments in this run, and happens once: "
-                "once_per must name all that makes it another one",
-                metadata={"step": name},
-            )
-        return await (self._call_keyed if call.step.takes_key else self._call_unkeyed)(scope, name, call, invoke)
-
-    def is_done_from_thread(self, step: StepFunction, values: tuple[object, ...]) -> bool:
+    def is_done_from_thread(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
         """Do the same as `is_done`, on another thread than that of the event loop."""
-        if _running_loop() is self._loop:
+        if running_loop() is self.loop:
             raise RuntimeError(f"{step.label}.done() would block the event loop: use `await asyncio.to_thread(...)`")
-        return bool(run_with_callbacks(self._loop, self._submit, lambda _: self.is_done(step, values)))
+        is_done = bool(run_with_callbacks(self.loop, self.submit, lambda _: self.is_done(scope, step, values)))
+        scope.record_done(step.once_name(values), is_done=is_done)  # in the context of this thread too
+        return is_done
 
-    async def is_done(self, step: StepFunction, values: tuple[object, ...]) -> bool:
+    async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
         """Return whether a step that happens once for these values has happened."""
         self.check_running()
-        begun = await self._log.find(step.once_name(values))
-        return begun is not None and begun.is_completed
+        name = step.once_name(values)
+        with scope.order.looking():
+            begun = await self._log.find(name)
+        is_done = begun is not None and begun.is_completed
+        scope.record_done(name, is_done=is_done)
+        return is_done
 
-    async def ask(self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None) -> JSON:
-        """Ask a person, or return the answer if there is one. Equal questions are counted, as calls are."""
+    async def ask(
+        self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None, question_id: str | None = None
+    ) -> JSON:
+        """Ask a person, or return the answer if there is one.
+
+        Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer.
+        """
         self.check_running()
-        digest = digest_of([scope.inside, value, response_schema])
-        return await self._ask(digest, scope.count(digest), value, response_schema, timeout_s)
+        caller = scope.caller(is_thread=caller_thread.get() is not None)
+        digest = digest_of([scope.inside, value, response_schema, *([] if question_id is None else [question_id])])
+        with outside_runs():
+            call = await self.outcomes.recall(Call(caller, ASK, digest, is_question=True))
+            if call.is_kept:
+                return call.result
+            async with self.outcomes.making(call, is_poll=timeout_s == 0):
+                left_s = await self.outcomes.time_left_s(call, timeout_s, self._outside.unix_ms())
+                asked = self._question(call.name, value, response_schema)
+                if question_id is not None:  # It outlives the run.
+                    asked = replace(asked, id=question_id, run="")
+                return await self.outcomes.keep(call, await self._questions.ask(asked, left_s))
+
+    def used_outside_steps(self) -> None:
+        """Record that the run's code reads or writes its own agent, and warn if the run has steps."""
+        if not (self._own_use or self.has_ended):
+            frame = calling_frame()
+            self._own_use = "a task of the run" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            if self._has_steps:
+                pitfalls.used_agent_outside_steps(self._own_use)
 
     async def end(self) -> None:
         """Record that the run has ended, and withdraw its questions."""
         self.has_ended = True
         await self._questions.withdraw(self.agent, self.name)
-        await self._log.step(ended_name(self.name), _nothing, repeats=True)
+        await self._log.step(ended_name(self.name), returning(None), repeats=True)
 
     def check_running(self) -> None:
         """Raise `RuntimeError` if the run has ended, as in a thread or task that it left behind."""
         if self.has_ended:
             raise RuntimeError("the run has ended: wait for its threads and tasks before its function returns")
 
-    async def _call_keyed(self, scope: Scope, name: str, call: StepCall, invoke: Invoke) -> JSON:
+    def _plain_call(self, caller: Caller, call: StepCall) -> Call:
+        step, inside = call.step, caller.scope.inside
+        if step.name is not None:
+            return Call(caller, step.label, digest_of([step.label, inside, call.given]))
+        label = step.label
+        if (former := former_name(step.function)) and self.outcomes.origins.has(
+            digest_of([former, inside, call.given])
+        ):
+            label = former
+        digest = digest_of([label, inside, call.given])
+        return Call(caller, label, digest, module=module_name(step.function), twins=twin_modules(step.function))
+
+    def _once_call(self, caller: Caller, call: StepCall) -> Call:
+        """Return the call of a step that happens once, unless it would get the result of another.
+
+        Raises:
+            Invalid: this execution has called it with other arguments, or with other captured values.
+        """
+        name, step, digest = call.once_name(), call.step, call.digest
+        first_digest, first, first_owner = self._once.setdefault(name, (digest, step, call.owner))
+        if first_digest != digest:
+            raise Invalid(
+                f"step {name!r} happens once, but this run has already called it with other arguments. "
+                "If both calls are to happen, add the argument that differs to once_per",
+                metadata={"step": name},
+            )
+        if has_other_closure(first.function, step.function):
+            raise Invalid(
+                f"step {name!r} happens once, but this run has already called another function under that name, which "
+                "has captured other values. Give each its own name, or make those values arguments in once_per",
+                metadata={"step": name},
+            )
+        if first_owner is not call.owner and (
+            fields := pitfalls.differing(pitfalls.plain_fields(first_owner), pitfalls.plain_fields(call.owner))
+        ):
+            pitfalls.object_differs(f"the result of step {step.label}", fields)
+        return Call(caller, step.label, digest_of([name, caller.scope.inside]), name)
+
+    def _make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
+        if not step_call.step.once_per:
+            return self._repeat(step_call, lambda _: self._attempt(call, step_call, invoke))
+        return (self._make_keyed if step_call.step.takes_key else self._make_unkeyed)(call, step_call, invoke)
+
+    async def _make_keyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step whose service recognizes its key, so it can be repeated.
 
         If an earlier run began it with other arguments, these come first: the service may know them. They alternate
         with the new ones, since it may also have refused them.
         """
-        begun = await self._log.find(name)
-        if begun is not None and begun.is_completed:
-            return begun.result
-        calls = [call]
-        if begun is not None and begun.arguments is not None and digest_of(dict(begun.arguments)) != call.digest:
-            calls = [call.with_given(begun.arguments), call]
-        return await self._repeat(
-            call, lambda number: self._attempt(scope, name, calls[number % len(calls)], invoke, keeps_arguments=True)
-        )
+        turns, earlier = [step_call], call.found.arguments if call.found is not None else None
+        if earlier is not None and digest_of(dict(earlier)) != step_call.digest:
+            turns.insert(0, step_call.with_given(earlier))
 
-    async def _call_unkeyed(self, scope: Scope, name: str, call: StepCall, invoke: Invoke) -> JSON:
+        async def attempt(number: int) -> JSON:
+            current = turns[number % len(turns)]
+            try:
+                return await self._attempt(call, current, invoke, keeps_arguments=True)
+            except GiveUp:
+                if current is step_call:
+                    raise
+            turns.remove(current)  # Nothing has happened with the old arguments, and the new ones may be accepted.
+            return await self._attempt(call, step_call, invoke, keeps_arguments=True)
+
+        return await self._repeat(step_call, attempt)
+
+    async def _make_unkeyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step whose service has no keys. If it may have happened, a person says whether it did."""
+        name = call.name
         try:
-            return await self._repeat(call, lambda number: self._attempt(scope, name, call, invoke, repeats=number > 0))
+            return await self._repeat(
+                step_call, lambda number: self._attempt(call, step_call, invoke, repeats=number > 0)
+            )
         except Conflict as error:
             if error.reason not in _UNKNOWN or error.metadata.get("step") != name:
                 raise
-            text = f"Did {name.removeprefix(ONCE)} happen? {error.message}"
-            digest = digest_of([name, error.metadata.get("attempt", "")])
-        if await self._ask(digest, 1, text, None, None):
-            return await self._log.step(name, _nothing, repeats=True)
-        return await self._attempt(scope, name, call, invoke)
+            unknown = error
+        if unknown.metadata.get("error_type") == GiveUp.__name__:
+            return await self._repeat(step_call, lambda _: self._attempt(call, step_call, invoke))
+        asking = call_name(self.name, ASK, digest_of([name, unknown.metadata.get("attempt", "")]), 1)
+        if (found := await self._log.find(asking)) is not None and found.is_completed:
+            has_happened = found.result
+        else:
+            asked = self._question(asking, f"Did {name.removeprefix(ONCE)} happen? {unknown.message}", None)
+            answer = await self._questions.ask(asked, None)
+            has_happened = await self._log.step(asking, returning(answer), repeats=True, cause=self.outcomes.cause)
+        if has_happened:
+            return await self._log.step(name, returning(None), repeats=True)
+        return await self._attempt(call, step_call, invoke)
 
-    async def _ask(self, digest: str, count: int, value: JSON, response_schema: JSON, timeout_s: float | None) -> JSON:
-        name = call_name(self.name, "ask", digest, count)
-        found = await self._log.find(name)
-        if found is not None and found.is_completed:
-            return found.result
+    def _question(self, name: str, value: JSON, response_schema: JSON) -> Question:
+        """Return the question whose answer is kept under a name."""
         _, agent, branch = self.agent
-        asked = Question(
-            id=digest_of([agent, branch, name])[:_ID_CHARS],
-            agent=agent,
-            branch=branch,
-            run=self.name,
-            value=value,
-            response_schema=response_schema,
-            asked_unix_ms=self._outside.unix_ms(),
-        )
-        answer = await self._questions.ask(asked, timeout_s)
-
-        async def answered(effect_key: str) -> JSON:  # noqa: ARG001 - the signature of an effect
-            return answer
-
-        return await self._log.step(name, answered, repeats=True)
+        question_id = digest_of([agent, branch, name])[:_ID_CHARS]
+        return Question(question_id, agent, branch, self.name, value, response_schema, self._outside.unix_ms())
 
     async def _attempt(
-        self,
-        scope: Scope,
-        name: str,
-        call: StepCall,
-        invoke: Invoke,
-        *,
-        repeats: bool = True,
-        keeps_arguments: bool = False,
+        self, call: Call, step_call: StepCall, invoke: Invoke, *, repeats: bool = True, keeps_arguments: bool = False
     ) -> JSON:
-        has_state = call.step.takes_state
+        scope, step = call.caller.scope, step_call.step
+        has_state = step.takes_state
         made: list[Operation] | None = None
+
+        async def run_function(filled: Mapping[str, object]) -> JSON:
+            inner = Scope(self, call.name, has_state=has_state or scope.has_state)
+            try:
+                result = await invoke(inner, step_call, filled)
+            except Exception as error:
+                await self.outcomes.scope_ended(inner, error)
+                raise
+            self.outcomes.goes_on(inner)
+            return result
 
         async def effect(effect_key: str) -> JSON:
             nonlocal made
-            filled: dict[str, object] = {EFFECT_KEY: effect_key} if call.step.takes_key else {}
-            inner = Scope(self, name, has_state=has_state or scope.has_state)
+            filled: dict[str, object] = {EFFECT_KEY: effect_key} if step.takes_key else {}
             if not has_state:
-                return await invoke(inner, call, filled)
-            state = StepState(await self._log.state(), call.step.types)
-            result = await invoke(inner, call, {**filled, STATE: state.value})
+                return await run_function(filled)
+            state = StepState(await self._log.state(), step.types)
+            result = await run_function({**filled, STATE: state.value})
             made = state.operations(self._guard)
             return result
 
         # A running step may be waiting for this one, or for the state that it has locked.
         async with self._gate.step(may_join=bool(scope.inside) or has_state):
             self.check_running()
+            await self.outcomes.notes.write()
             return await self._log.step(
-                name,
+                call.name,
                 effect,
                 repeats=repeats,
-                arguments=call.given if keeps_arguments else None,
+                arguments=step_call.given if keeps_arguments else None,
                 change=(lambda: made) if has_state else None,
+                cause="" if step.once_per else call.cause,
             )
 
     async def _repeat(self, call: StepCall, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
-        """Return the result of the first attempt that succeeds. An error that no attempt can change is raised at once.
-
-        The same goes for an error of an inner step that has had all its attempts.
-        """
-        attempts, pause_s = call.step.attempts, FIRST_PAUSE_S
-        for number in range(attempts):
+        """Return the result of the first attempt that succeeds, or raise the error after which there is no other."""
+        retry = call.step.retry
+        for number in itertools.count(1):
             try:
-                return await attempt(number)
+                return await attempt(number - 1)
             except Exception as error:
-                if number + 1 == attempts or is_final(error):
-                    mark_final(error)
+                pause_s = retry.pause_s(error, number, self._outside.rng)
+                if pause_s is None:
                     raise
-                wait_s = pause_s * self._outside.rng.uniform(0.5, 1.0)
                 logger.warning(
-                    "step %s failed (%s), attempt %d of %d: next one in %.1f s",
+                    "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s",
                     call.step.label,
+                    self.agent[1],
                     type(error).__name__,
-                    number + 1,
-                    attempts,
-                    wait_s,
+                    number,
+                    retry.attempts,
+                    pause_s,
                 )
-            await asyncio.sleep(wait_s)
-            pause_s = min(LONGEST_PAUSE_S, pause_s * 2)
-        raise AssertionError("a step has at least one attempt")
-
-
-async def _nothing(effect_key: str) -> JSON:  # noqa: ARG001 - the signature of an effect
-    return None
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
+            await self._sleep(pause_s)
+        raise AssertionError("the last attempt returns or raises")

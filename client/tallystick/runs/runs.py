@@ -4,22 +4,44 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
+import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, TypeAlias
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick.errors import Invalid
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.leases.write_epoch import NO_LEASE
+from tallystick.runs import pitfalls
 from tallystick.runs.asking import AskingPeople
-from tallystick.runs.log import AgentLog
-from tallystick.runs.names import ended_name, next_run, run_identity
+from tallystick.runs.children import ChildCall
+from tallystick.runs.counts import Origins
+from tallystick.runs.log import AgentLog, EarlierStep
+from tallystick.runs.names import (
+    NOTE,
+    call_parts,
+    ended_name,
+    former_name,
+    function_name,
+    identity_of,
+    module_name,
+    next_run,
+    run_identity,
+    twin_modules,
+    without_partial,
+)
+from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants
 from tallystick.runs.question import Question, schema_of
+from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.threads import watching_threads
 from tallystick.runs.values import argument_json
 
 if TYPE_CHECKING:
@@ -29,6 +51,21 @@ if TYPE_CHECKING:
     from tallystick.runs.questions import Questions
 
 Submit: TypeAlias = "Callable[[Coroutine[object, None, JSON]], Future[JSON]]"
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Execution:
+    """One execution of a run's function.
+
+    Attributes:
+        scope: the function is called within it. None: it is not to be called, since `result` is already known.
+        result: what the function returned.
+    """
+
+    scope: Scope | None
+    result: Any = None
 
 
 class Runs:
@@ -47,14 +84,15 @@ class Runs:
         self,
         function: Callable[..., object],
         args: tuple[object, ...],
+        kwargs: Mapping[str, object],
         lease: RunLease,
         *,
         resume: bool,
         submit: Submit | None = None,
-    ) -> AsyncGenerator[Scope]:
-        """Begin a run, or continue the last one if it has not ended: `async with runs.begin(...) as scope`.
+    ) -> AsyncGenerator[Execution]:
+        """Begin a run, or continue the last one if it has not ended: `async with runs.begin(...) as execution`.
 
-        The end of the block ends the run. An exception leaves it to be continued.
+        The end of the block ends the run, and so does `GiveUp`. Any other exception leaves it to be continued.
 
         Args:
             lease: acquired unless the `Agent` object has one.
@@ -64,21 +102,61 @@ class Runs:
             RuntimeError: called by code of a run of this agent, which would wait for itself.
         """
         self._check_not_inside()
-        identity = run_identity(function, _arguments(function, args))
-        loop = asyncio.get_running_loop()
+        arguments = _arguments(function, args, kwargs)
+        identity = run_identity(function, arguments)
+        submit = submit or functools.partial(_submit, asyncio.get_running_loop())
+        caller = CURRENT.get()
+        child = None if caller is None or caller.run.has_ended else ChildCall(caller, self._key, function, identity)
+        if child is not None and (kept := await child.recall()) is not None:
+            await self._end_if_open(kept[0], lease, submit)
+            yield Execution(None, kept[1])
+            return
+        async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
+            name, earlier = await self._find(function, arguments)
+            if not resume:
+                await self._run(name, gate, submit).end()
+                name, earlier = next_run(identity_of(name), ended_name(name)), []
+            run = self._run(name, gate, submit, module_name(function))
+            await self._load(run, function, earlier)
+            self._scope = scope = Scope(run)
+            execution = Execution(scope)
+            try:
+                with watching_threads():
+                    try:
+                        yield execution
+                    finally:
+                        run.has_ended, self._scope = True, None
+            except GiveUp as given_up:
+                if child is not None:
+                    await child.ended(given_up.error)
+                await run.end()
+                raise given_up.error from given_up.error.__cause__
+            except BaseException as error:
+                await run.outcomes.scope_ended(scope, error)
+                raise
+            run.outcomes.goes_on(scope)
+            if child is not None:
+                await child.keep(name, execution.result)
+            await run.end()
+
+    @asynccontextmanager
+    async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
+        """Wait for the turn of a run and for its lease."""
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._one_at_a_time)
             if self._agent.epoch == NO_LEASE:
                 await stack.enter_async_context(lease)
             gate = await stack.enter_async_context(self._pauses.granting())
             stack.callback(self._agent.steps.forget)
-            run = await self._find(identity, gate, submit or functools.partial(_submit, loop), resume=resume)
-            self._scope = Scope(run)
-            try:
-                yield self._scope
-            finally:
-                run.has_ended, self._scope = True, None
-            await run.end()
+            yield gate
+
+    async def _end_if_open(self, name: str, lease: RunLease, submit: Submit) -> None:
+        """End a child's run whose result its caller has."""
+        identity = identity_of(name)
+        if next_run(identity, await self._agent.steps.first_completed(identity)) != name:
+            return
+        async with self._holding(lease) as gate:
+            await self._run(name, gate, submit).end()
 
     def use(self) -> None:
         """Make the current run that of this thread.
@@ -92,29 +170,58 @@ class Runs:
             )
         CURRENT.set(self._scope)
 
+    @property
+    def _key(self) -> tuple[str, str, str]:
+        return self._agent.namespace, self._agent.name, self._agent.branch
+
     def _check_not_inside(self) -> None:
-        scope, agent = CURRENT.get(), self._agent
-        if (
-            scope is not None
-            and not scope.run.has_ended
-            and scope.run.agent == (agent.namespace, agent.name, agent.branch)
-        ):
-            raise RuntimeError(f"agent {agent.name!r} already runs the function that calls this: run another agent")
+        scope = CURRENT.get()
+        if scope is not None and not scope.run.has_ended and scope.run.agent == self._key:
+            name = self._agent.name
+            raise RuntimeError(f"agent {name!r} already runs the function that calls this: run another agent")
 
-    async def _find(self, identity: str, gate: PauseGate, submit: Submit, *, resume: bool) -> Run:
-        """Return the run to continue, or a new one, and load its results."""
-        agent, steps = self._agent, self._agent.steps
-        name = next_run(identity, await steps.first_completed(identity))
+    def _run(self, name: str, gate: PauseGate, submit: Submit, module: str = "") -> Run:
+        log, asking, guard = AgentLog(self._agent), AskingPeople(self._questions), self._agent.steps.results.guard
+        return Run(self._key, name, log, asking, self._outside, submit, gate, guard, module=module)
 
-        def made(name: str) -> Run:
-            key, asking = (agent.namespace, agent.name, agent.branch), AskingPeople(self._questions)
-            return Run(key, name, AgentLog(agent), asking, self._outside, submit, gate, steps.results.guard)
+    async def _find(self, function: Callable[..., object], arguments: JSON) -> tuple[str, list[EarlierStep]]:
+        """Return the name of the run to continue with its steps, or that of a new one.
 
-        if not resume:
-            await made(name).end()
-            name = next_run(identity, ended_name(name))
-        await steps.load(prefix=f"{name}:")
-        return made(name)
+        The run has the function's usual name, unless a function of that name in another file has it in use.
+        """
+        log, twins = AgentLog(self._agent), twin_modules(function)
+
+        async def newest(stored_name: str | None) -> tuple[str, list[EarlierStep]]:
+            identity = run_identity(function, arguments, stored_name)
+            name = next_run(identity, await self._agent.steps.first_completed(identity))
+            return name, await log.earlier(name)
+
+        full_name = f"{module_name(function)}:{function_name(function)}" if twins else None
+        for other in (former_name(function), full_name):
+            if other is not None and (found := await newest(other))[1]:
+                return found
+        name, earlier = await newest(None)
+        if twins and earlier:
+            origin = await Origins(log).at(max(step.begun_seq for step in earlier))
+            if origin.run_module in twins:
+                return await newest(full_name)
+        return name, earlier
+
+    async def _load(self, run: Run, function: Callable[..., object], earlier: list[EarlierStep]) -> None:
+        """Load what a run has stored, and say that it is continued."""
+        if earlier:
+            await self._agent.steps.load(prefix=f"{run.name}:")
+            await run.outcomes.load(earlier)
+            logger.warning(
+                "agent %s continues its run of %s from %s, with %d kept results; resume=False begins again",
+                self._agent.name,
+                function_name(function),
+                to_time(min(step.begun_unix_ms for step in earlier)).strftime("%Y-%m-%d %H:%M:%S UTC"),
+                sum(step.is_completed and not call_parts(step.name)[0].startswith(NOTE) for step in earlier),
+            )
+        else:
+            self._agent.steps.forget()
+        _compare_object(function, run.outcomes.notes, run.outcomes.cause)
 
     async def ask(
         self,
@@ -126,22 +233,35 @@ class Runs:
         """Ask a person. See `Agent.ask`."""
         value, schema = decode(encode(question)), schema_of(response_schema)
         scope, agent = CURRENT.get(), self._agent
+        if scope is not None and scope.run.agent == self._key and (question_id is None or not scope.run.has_ended):
+            return await scope.run.ask(scope, value, schema, timeout_s, question_id)
         if question_id is None:
-            if scope is None or scope.run.agent != (agent.namespace, agent.name, agent.branch):
-                raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
-            return await scope.run.ask(scope, value, schema, timeout_s)
+            raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
         asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._outside.unix_ms())
         return await AskingPeople(self._questions).ask(asked, timeout_s)
 
 
-def _arguments(function: Callable[..., object], args: tuple[object, ...]) -> JSON:
+def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -> None:
+    """If the function of a run is a method, note its object's fields, or warn if they differ from the noted ones."""
+    function = without_partial(function)
+    owner = None if inspect.isfunction(function) else getattr(function, "__self__", function)
+    fields = {} if isinstance(owner, type) else pitfalls.plain_fields(owner)
+    key = digest_of(OBJECT)
+    if (noted := notes.get(OBJECT, key)) is None:
+        if fields:
+            notes.add(OBJECT, key, fields, cause)
+    elif differing := pitfalls.differing(noted.value, fields):
+        pitfalls.object_differs(f"the run of {function_name(function)} that is continued", differing)
+
+
+def _arguments(function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object]) -> JSON:
     """Return the arguments of a run as JSON, those of a partial function included."""
     given: list[object] = [*args]
     while isinstance(function, functools.partial):
         given = [*function.args, function.keywords, *given]
         function = function.func
     try:
-        return argument_json(given)
+        return argument_json({"args": given, "kwargs": kwargs} if kwargs else given)
     except Invalid as error:
         text = f"an argument of the run: {error.message}. Connections belong into globals or closures"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None

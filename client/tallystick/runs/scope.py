@@ -2,47 +2,106 @@
 
 from __future__ import annotations
 
-import threading
-from collections import Counter
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.counts import Counts
+from tallystick.runs.failures import Failures
+from tallystick.runs.frames import calling_frame, site_of
+from tallystick.runs.order import Order
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
 
 
 class Scope:
-    """The code of a run itself, or of one attempt at a step. It counts equal calls, so that each has its own name.
+    """The code of a run itself, or of one attempt at a step.
 
-    Args:
+    Attributes:
         inside: name of the step that the code belongs to; "" for the run itself.
         has_state: the step, or one around it, has the agent's state as a parameter.
+        open_questions: the counts of the questions whose last wait timed out, by digest and by what they are for.
+        cancelled: the name of a call that was cancelled, or "".
     """
 
     def __init__(self, run: Run, inside: str = "", *, has_state: bool = False) -> None:
         self.run: Final = run
         self.inside: Final = inside
         self.has_state: Final = has_state
-        self._lock = threading.Lock()
-        self._counts: Counter[str] = Counter()
+        self.counts: Final = Counts()
+        self.order: Final = Order()
+        self.failures: Final = Failures()
+        self.open_questions: Final[dict[tuple[str, str], int]] = {}
+        self.has_asked_done = False
+        self.cancelled = ""
 
-    def count(self, call: str) -> int:
-        """Return how often this call was made in this scope, with this time: 1, 2, ..."""
-        with self._lock:
-            self._counts[call] += 1
-            return self._counts[call]
-
-    @contextmanager
-    def entered(self) -> Iterator[None]:
+    def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""
-        token = CURRENT.set(self)
-        try:
-            yield
-        finally:
-            CURRENT.reset(token)
+        return _entered(self)
+
+    def record_done(self, step: str, *, is_done: bool) -> None:
+        """Record an answer of `done()`, which holds for the calls of this task until its next one."""
+        self.has_asked_done = True
+        _LAST_DONE.set((self, digest_of(step), is_done))
+
+    def caller(self, *, is_thread: bool) -> Caller:
+        """Describe the code that is making a call. It must be called in that code's context."""
+        scope, step, is_done = _LAST_DONE.get() or (None, "", False)
+        if scope is not self:
+            return Caller(self, is_thread, sys.exception())
+        return Caller(self, is_thread, sys.exception(), step, is_done, site_of(calling_frame()))
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The code that makes one call.
+
+    Attributes:
+        handling: the exception for which it is in an `except` or `finally` block, or None.
+        asked, is_done, site: as in `counts.Wanted`.
+    """
+
+    scope: Scope
+    is_thread: bool
+    handling: BaseException | None
+    asked: str = ""
+    is_done: bool = False
+    site: str = ""
+
+    @property
+    def made_for(self) -> str:
+        """The step that the call is made for, or ""."""
+        return "" if self.is_done else self.asked
+
+
+def record_use(namespace: str, agent: str, branch: str) -> None:
+    """Tell a run if its own code, outside of steps, is reading or writing its agent."""
+    scope = CURRENT.get()
+    if scope is not None and not scope.inside and scope.run.agent == (namespace, agent, branch):
+        scope.run.used_outside_steps()
+
+
+def outside_runs() -> AbstractContextManager[None]:
+    """Let the code in the block belong to no run, as the reads and writes do by which a run stores its steps."""
+    return _entered(None)
+
+
+@contextmanager
+def _entered(scope: Scope | None) -> Iterator[None]:
+    outer, outer_done = CURRENT.set(scope), _LAST_DONE.set(None)
+    try:
+        yield
+    finally:
+        _LAST_DONE.reset(outer_done)
+        CURRENT.reset(outer)
 
 
 CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
 """The scope of the running code; None outside a run."""
+
+_LAST_DONE: Final[ContextVar[tuple[Scope, str, bool] | None]] = ContextVar("tallystick_done", default=None)

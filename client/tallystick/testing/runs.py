@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
@@ -17,11 +19,13 @@ from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._sync_portal import Portal
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
-from tallystick.runs.calls import is_async
+from tallystick.runs.calls import check_not_generator, is_async
 from tallystick.runs.log import Begun, Change, Effect
 from tallystick.runs.question import Question, check_answer, schema_of
+from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.threads import RunExecutor, watching_threads
 
 ResultT = TypeVar("ResultT")
 
@@ -37,6 +41,7 @@ def run(
     *args: object,
     answers: Answers | None = None,
     state: dict[str, JSON] | None = None,
+    **kwargs: object,
 ) -> Coroutine[Any, Any, ResultT]: ...
 
 
@@ -46,11 +51,16 @@ def run(
     *args: object,
     answers: Answers | None = None,
     state: dict[str, JSON] | None = None,
+    **kwargs: object,
 ) -> ResultT: ...
 
 
 def run(
-    function: Callable[..., Any], *args: object, answers: Answers | None = None, state: dict[str, JSON] | None = None
+    function: Callable[..., Any],
+    *args: object,
+    answers: Answers | None = None,
+    state: dict[str, JSON] | None = None,
+    **kwargs: object,
 ) -> Any:
     """Call a function as `Agent.run` does, with an agent that has no store, and return its result.
 
@@ -67,13 +77,14 @@ def run(
         LookupError: a question has no answer here.
     """
     asking, steps = _Answers(answers or {}), _Memory({} if state is None else state)
+    check_not_generator(function)
     if is_async(function):
-        return _run_async(function, args, asking, steps)
+        return _run_async(function, args, kwargs, asking, steps)
     portal = Portal()
     try:
         made = portal.run(_make(asking, steps, portal.submit))
-        with made.entered():
-            return function(SyncTestAgent(portal, TestAgent(made)), *args)
+        with _executing(made):
+            return function(SyncTestAgent(portal, TestAgent(made)), *args, **kwargs)
     finally:
         portal.close(_nothing)
 
@@ -91,13 +102,17 @@ class TestAgent:
         self,
         question: JSONLike,
         *,
-        id: str | None = None,  # noqa: A002, ARG002 - as of `Agent.ask`
+        id: str | None = None,  # noqa: A002 - as of `Agent.ask`
         response_schema: Mapping[str, JSONLike] | type | None = None,
         timeout_s: float | None = None,
     ) -> JSON:
         """Return the answer that was given to `run`."""
         scope = CURRENT.get() or self._scope
-        return await scope.run.ask(scope, decode(encode(question)), schema_of(response_schema), timeout_s)
+        return await scope.run.ask(scope, decode(encode(question)), schema_of(response_schema), timeout_s, id)
+
+    def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
+        """Return a pool of threads whose tasks belong to the code that submitted them."""
+        return RunExecutor(max_workers)
 
     def use_run(self) -> None:
         """Make this thread part of the run."""
@@ -126,6 +141,10 @@ class SyncTestAgent:
     def use_run(self) -> None:
         """Make this thread part of the run."""
         self._inner.use_run()
+
+    def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
+        """Return a pool of threads whose tasks belong to the code that submitted them."""
+        return self._inner.executor(max_workers)
 
     def __getattr__(self, name: str) -> NoReturn:
         getattr(self._inner, name)
@@ -169,6 +188,7 @@ class _Memory:
         repeats: bool,  # noqa: ARG002 - as of `RunLog`
         arguments: Mapping[str, JSON] | None = None,  # noqa: ARG002
         change: Change | None = None,
+        cause: str = "",  # noqa: ARG002
     ) -> JSON:
         if name not in self._results:
             self._results[name] = encode(await effect(hashlib.sha256(name.encode()).hexdigest()[:32]))
@@ -178,6 +198,9 @@ class _Memory:
                 self._state.update(cast("dict[str, JSON]", changed))
         return decode(self._results[name])
 
+    async def cause(self, seq: int) -> str | None:  # noqa: ARG002 - as of `RunLog`
+        return None  # A test has no earlier execution.
+
     async def state(self) -> JSON:
         return decode(encode(self._state))
 
@@ -185,29 +208,39 @@ class _Memory:
         return Begun(is_completed=True, result=decode(self._results[name])) if name in self._results else None
 
 
-class _NoPauses(Random):
-    def uniform(self, a: float, b: float) -> float:  # noqa: ARG002
-        return 0.0
-
-
 class _Outside:
-    """The clock of the machine, and no pauses between attempts."""
+    """The clock of the machine."""
 
-    rng: Final = _NoPauses()
+    rng: Final = Random(0)
 
     def unix_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
 
-async def _run_async(function: Callable[..., Any], args: tuple[object, ...], asking: _Answers, steps: _Memory) -> Any:
+@contextmanager
+def _executing(scope: Scope) -> Iterator[None]:
+    try:
+        with watching_threads(), scope.entered():
+            yield
+    except GiveUp as given_up:
+        raise given_up.error from given_up.error.__cause__
+
+
+async def _run_async(
+    function: Callable[..., Any],
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
+    asking: _Answers,
+    steps: _Memory,
+) -> Any:
     loop = asyncio.get_running_loop()
     scope = await _make(asking, steps, lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop))
-    with scope.entered():
-        return await function(TestAgent(scope), *args)
+    with _executing(scope):
+        return await function(TestAgent(scope), *args, **kwargs)
 
 
 async def _make(asking: _Answers, steps: _Memory, submit: Callable[[Coroutine[object, None, JSON]], Any]) -> Scope:
-    return Scope(Run(_AGENT, "test", steps, asking, _Outside(), submit, PauseGate()))
+    return Scope(Run(_AGENT, "test", steps, asking, _Outside(), submit, PauseGate(), sleep=lambda _: asyncio.sleep(0)))
 
 
 async def _nothing() -> None:

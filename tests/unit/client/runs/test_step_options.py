@@ -33,8 +33,11 @@ def numbers() -> Iterator[int]:
     ("function", "options", "why"),
     [
         (send, {"once_per": "ticket"}, "no name"),
-        (keyed, {"name": "pay"}, "effect_key"),
-        (keyed, {}, "effect_key"),
+        (send, {"timeout_s": 5}, "only an `async def`"),
+        (send, {"timeout_s": 0}, "timeout_s"),
+        (send, {"backoff": "1s"}, "backoff"),
+        (send, {"retry_on": "ConnectionError"}, "retry_on"),
+        (send, {"retry_on": [ValueError, KeyboardInterrupt]}, "retry_on"),
         (send, {"name": "send", "once_per": "tickets"}, "no parameter tickets"),
         (keyed, {"name": "send", "once_per": ["ticket", "effect_key"]}, "no parameter effect_key"),
         (send, {"name": "two words"}, "two words"),
@@ -76,7 +79,7 @@ async def test_outside_a_run_it_is_the_plain_function() -> None:
     assert tallystick.step(send)(7, answer="yes") == "7:yes"
     pay = tallystick.step(name="pay", once_per="ticket")(keyed)
     assert pay(7, effect_key="k") == "k"
-    with pytest.raises(TypeError, match=r"agent\.use_run"):
+    with pytest.raises(TypeError, match=r"agent\.executor"):
         pay(7)
     with pytest.raises(RuntimeError, match=r"agent\.run"):
         pay.done(7)

@@ -230,7 +230,7 @@ def test_one_name_for_two_things_in_a_run_is_refused() -> None:
         mail(1, "welcome")
         mail(1, "goodbye")
 
-    with pytest.raises(Invalid, match="once_per must name all"):
+    with pytest.raises(Invalid, match="add the argument that differs to once_per"):
         run(both)
     assert sent == ["welcome"]
 

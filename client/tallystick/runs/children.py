@@ -1,0 +1,90 @@
+"""A run that is called by the code of another run, which remembers its outcome as it does that of a step.
+
+The caller stores the result before the child's run ends. A kill between the two leaves a run that the continued caller
+ends, and never a finished child that runs again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, TypeVar, cast
+
+from tallystick._model.digests import digest_of
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.errors import Invalid
+from tallystick.runs import pitfalls
+from tallystick.runs.names import CHILD, function_name, without_partial
+from tallystick.runs.outcomes import Call
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.runs.values import Types, to_json
+
+T = TypeVar("T")
+
+
+class ChildCall:
+    """The call of a child run, as its caller sees it.
+
+    Args:
+        scope: that of the calling code.
+        agent: namespace, name and branch of the child.
+        identity: stands for the child's function and arguments.
+    """
+
+    def __init__(self, scope: Scope, agent: tuple[str, str, str], function: Callable[..., object], identity: str):
+        self._parent: Final = scope.run
+        self._function = function
+        self._has_ended = False
+        self._types = Types(without_partial(function))
+        caller = scope.caller(is_thread=caller_thread.get() is not None)
+        self._call = Call(caller, CHILD + agent[1], digest_of([scope.inside, list(agent), identity]))
+
+    async def recall(self) -> tuple[str, object] | None:
+        """Return the name and the result of the child's run if it has finished. Raise its error if it has failed."""
+        self._call = await self._at_parent(self._parent.outcomes.recall(self._call))
+        if not self._call.is_kept:
+            return None
+        kept = cast("dict[str, Any]", self._call.result)
+        return kept["run"], self._types.convert("return", kept["result"])
+
+    @asynccontextmanager
+    async def making(self) -> AsyncGenerator[None]:
+        """Run the child within the block."""
+        try:
+            await self._at_parent(self._parent.outcomes.notes.write())
+            yield
+        except BaseException as error:
+            await self.ended(error)
+            raise
+        await self.ended(None)
+
+    async def ended(self, error: BaseException | None) -> None:
+        """Let the caller store the child's error, if it has one. Only the first call counts."""
+        if not self._has_ended:
+            self._has_ended = True
+            await self._at_parent(self._parent.outcomes.ended(self._call, error))
+
+    async def keep(self, run: str, result: object) -> None:
+        """Store the child's result, if it can be restored as it is."""
+        if self._parent.has_ended:  # The caller started the child in a task, and did not wait for it.
+            return
+        with suppress(Invalid, ValueError):
+            stored = to_json(result)
+            restored = self._types.validate("return", stored)
+            if type(restored) is type(result) and restored == result:
+                await self._at_parent(self._parent.outcomes.keep(self._call, {"run": run, "result": stored}))
+                return
+        pitfalls.child_not_kept(function_name(self._function))
+
+    async def _at_parent(self, work: Coroutine[object, None, T]) -> T:
+        """Run a coroutine on the caller's event loop, which is another one if the child has a client of its own."""
+
+        async def outside() -> T:
+            with outside_runs():
+                return await work
+
+        # The loop of a run that has ended may be closed, and such a run stores nothing.
+        if self._parent.loop is asyncio.get_running_loop() or self._parent.has_ended:
+            return await outside()
+        return cast("T", await asyncio.wrap_future(self._parent.submit(cast("Any", outside()))))

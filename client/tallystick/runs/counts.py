@@ -1,0 +1,167 @@
+"""Give each of several equal calls its own count, and the same one in every execution of the run.
+
+Counting 1, 2, ... is enough until `done()` makes the code skip calls. So a call that follows a "no" of `done(x)` is
+stored as made for x, in the cause of its entries. A call takes the count that was made for its own x first, and passes
+over those that were made for another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, dataclass, fields
+from typing import Final
+
+from tallystick.runs.log import RunLog
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Where a call came from. An empty field is not known, or does not apply.
+
+    Attributes:
+        made_for: digest of the step for which `done()` had said no.
+        site: the place of the call in the program; see `frames.site_of`.
+        module: full name of the module of the step's function.
+        run_module: the same for the run's function.
+    """
+
+    made_for: str = ""
+    site: str = ""
+    module: str = ""
+    run_module: str = ""
+
+    @property
+    def cause(self) -> str:
+        """The origin as the cause of an entry of the log."""
+        return " ".join(f"{name}={value}" for name, value in asdict(self).items() if value)
+
+    @classmethod
+    def of(cls, cause: str) -> Origin:
+        """Return the origin in a cause. Those that 0.2.0 wrote have none."""
+        found = dict(word.partition("=")[::2] for word in cause.split())
+        return cls(*(found.get(each.name, "") for each in fields(cls)))
+
+    def is_elsewhere(self, site: str) -> bool:
+        """Return whether this call was surely made at another place. In a function that has changed, nobody knows."""
+        if not (site and self.site):
+            return False
+        (function, code, line), (own_function, own_code, own_line) = site.split("."), self.site.split(".")
+        return function != own_function or (code == own_code and line != own_line)
+
+
+_COMPACTED: Final = Origin(made_for="unknown")
+"""Retention has removed the cause. To make a call again is better than to take what was made for somebody else."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """Says which counts a call can take.
+
+    Attributes:
+        asked: digest of the step about which its task last asked `done()`; "" if it never did.
+        is_done: the answer.
+        twins: other modules that have a function of the same stored name.
+    """
+
+    asked: str = ""
+    is_done: bool = False
+    site: str = ""
+    twins: frozenset[str] = frozenset()
+
+    def fits(self, origin: Origin) -> bool:
+        """Return whether a count with this origin may be that of the call."""
+        if origin.module in self.twins:
+            return False
+        if not origin.made_for:
+            return True
+        if self.is_done:  # The code is past a block that it skipped, or it makes this call whatever `done()` says.
+            return not origin.is_elsewhere(self.site)
+        return origin.made_for == self.asked or (origin is _COMPACTED and not self.asked)
+
+
+class Origins:
+    """The origins of the calls that a run has stored, by digest and count. They are read when they are needed."""
+
+    def __init__(self, log: RunLog) -> None:
+        self._log = log
+        self._unread: dict[str, dict[int, int]] = defaultdict(dict)
+        self._known: dict[str, dict[int, Origin]] = defaultdict(dict)
+        self._made_for: dict[tuple[str, str], list[int]] = defaultdict(list)
+        self._reading = asyncio.Lock()
+
+    def add(self, digest: str, count: int, origin: Origin | int) -> None:
+        """Record the origin of a call, or the seq of the entry that has it."""
+        if isinstance(origin, int):
+            self._unread[digest][count] = origin
+        elif count not in self._known[digest]:
+            self._known[digest][count] = origin
+            self._made_for[digest, origin.made_for].append(count)
+
+    def has(self, digest: str) -> bool:
+        """Return whether a call with this digest is stored."""
+        return digest in self._unread or digest in self._known
+
+    async def at(self, seq: int) -> Origin:
+        """Return the origin in an entry of the log."""
+        cause = await self._log.cause(seq)
+        return _COMPACTED if cause is None else Origin.of(cause)
+
+    async def read(self, digest: str) -> Callable[[int], Origin]:
+        """Return the origins of the calls with a digest, by their count."""
+        if digest in self._unread:
+            async with self._reading:
+                for count, seq in sorted(self._unread.get(digest, {}).items()):
+                    self.add(digest, count, await self.at(seq))
+                self._unread.pop(digest, None)
+        known = self._known.get(digest, {})
+        return lambda count: known.get(count, Origin())
+
+    def made_for(self, digest: str, asked: str) -> list[int]:
+        """Return the counts of the calls with a digest that were made for a step."""
+        return sorted(self._made_for.get((digest, asked), ())) if asked else []
+
+
+class Counts:
+    """The counts that the calls of one scope have taken."""
+
+    def __init__(self) -> None:
+        self._lowest_free: dict[str, int] = {}
+        self._taken_above: set[tuple[str, int]] = set()
+        self._candidates: dict[tuple[object, ...], Iterator[int]] = {}
+
+    def next(self, digest: str) -> int:
+        """Take the lowest count that is free: 1, 2, ..."""
+        return self._take(digest, self._lowest_free.get(digest, 1))
+
+    async def choose(self, digest: str, wanted: Wanted, origins: Origins) -> int:
+        """Take the count of the same call in an earlier execution, or a new one."""
+        if not origins.has(digest):
+            return self.next(digest)
+        origin = await origins.read(digest)
+
+        def first(key: tuple[object, ...], counts: Callable[[], Iterable[int]], fits: Callable[[int], bool]) -> int:
+            """Each search goes on where the last one of its kind stopped, so a loop takes linear time."""
+            if key not in self._candidates:
+                self._candidates[key] = iter(counts())
+            return next((each for each in self._candidates[key] if self._is_free(digest, each) and fits(each)), 0)
+
+        kind = (digest, wanted.twins, bool(wanted.asked), wanted.is_done, wanted.site if wanted.is_done else "")
+        count = first(
+            (*kind, wanted.asked), lambda: origins.made_for(digest, wanted.asked), lambda at: wanted.fits(origin(at))
+        ) or first(kind, lambda: itertools.count(1), lambda at: wanted.fits(origin(at)))
+        return self._take(digest, count)
+
+    def _is_free(self, digest: str, count: int) -> bool:
+        return count >= self._lowest_free.get(digest, 1) and (digest, count) not in self._taken_above
+
+    def _take(self, digest: str, count: int) -> int:
+        self._taken_above.add((digest, count))
+        lowest = self._lowest_free.get(digest, 1)
+        while (digest, lowest) in self._taken_above:
+            self._taken_above.remove((digest, lowest))
+            lowest += 1
+        self._lowest_free[digest] = lowest
+        return count

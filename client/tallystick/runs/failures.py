@@ -1,0 +1,113 @@
+"""Decide which remembered failures are forgotten, and so tried again, when an error ends an execution.
+
+| the execution ends by                      | forgotten                                                  |
+| a kill, a cancellation, Tallystick's error | nothing                                                    |
+| the error of a step or question            | that error, its chain, and failures that no call followed |
+| an error of the code itself                | all                                                        |
+
+The same holds for an attempt at a step that calls steps.
+"""
+
+from __future__ import annotations
+
+import signal
+import traceback
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from tallystick.errors import TallystickError
+from tallystick.runs.notes import Note
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Failure:
+    """The failure of a call, as it was raised in this execution.
+
+    Attributes:
+        notes: those that remember it.
+        is_waiting: it is the timeout of a question.
+        calls_before: the number of calls that the scope had begun by then.
+    """
+
+    error: Exception
+    notes: list[Note]
+    is_waiting: bool
+    calls_before: int
+
+    def is_raised_as(self, error: BaseException | None) -> bool:
+        """Return whether this is the error. asyncio copies a `TimeoutError` on its way between threads."""
+        own = self.error
+        return error is own or (type(error) is type(own) is TimeoutError and error.args == own.args)
+
+
+class Failures:
+    """The failures that the code of one scope has seen, and the calls that it made around them."""
+
+    def __init__(self) -> None:
+        self.has_ended = False
+        self._raised: list[Failure] = []
+        self._calls = 0
+        self._last_calls: dict[int, tuple[BaseException | None, int, str]] = {}
+        """The number and name of the last call that was made while each exception, or none, was being handled."""
+
+    def call_begins(self, label: str, handling: BaseException | None) -> None:
+        """Record that the code makes a call."""
+        self._calls += 1
+        self._last_calls[id(handling)] = (handling, self._calls, label)
+
+    def add(self, error: Exception, notes: list[Note], *, is_waiting: bool) -> None:
+        """Record the failure of a call."""
+        self._raised.append(Failure(error, notes, is_waiting, self._calls))
+
+    def is_of_calls(self, error: BaseException) -> bool:
+        """Return whether an error is the failure of a call, or a group of nothing else."""
+        if self._matching(error):
+            return True
+        return isinstance(error, BaseExceptionGroup) and all(map(self.is_of_calls, error.exceptions))
+
+    def forgotten_by(self, error: BaseException) -> list[Failure]:
+        """Return the failures to forget if this error ends the execution."""
+        if not self._raised or _is_kill(error):
+            return []
+        if isinstance(error, TallystickError):
+            return self._matching(error)
+        if not self.is_of_calls(error):
+            return list(self._raised)
+        chain = {id(each): each for each in self._chain(error)}
+        # `gather` raises one of several failures. Nothing can depend on the others if no call has followed them.
+        last = max((number for key, (_, number, _) in self._last_calls.items() if key not in chain), default=0)
+        return [
+            each for each in self._raised if each.calls_before >= last or any(map(each.is_raised_as, chain.values()))
+        ]
+
+    def cleanup_while_waiting(self, error: BaseException) -> str:
+        """Return the name of a call that was made while this error, a question's timeout, was on its way out; or ""."""
+        if not any(each.is_waiting for each in self._matching(error)):
+            return ""
+        return self._last_calls.get(id(error), (None, 0, ""))[2]
+
+    def _matching(self, error: BaseException) -> list[Failure]:
+        return [each for each in self._raised if each.is_raised_as(error)]
+
+    def _chain(self, error: BaseException) -> Iterator[BaseException]:
+        seen: set[int] = set()
+        left: list[BaseException | None] = [error]
+        while left:
+            each = left.pop()
+            if each is None or id(each) in seen:
+                continue
+            seen.add(id(each))
+            yield each
+            if isinstance(each, BaseExceptionGroup):
+                left += each.exceptions
+            # A question in an `except` block only waits, so the failure that led to it still holds.
+            if not any(failure.is_waiting for failure in self._matching(each)):
+                left += [each.__cause__, each.__context__]
+
+
+def _is_kill(error: BaseException) -> bool:
+    """Return whether the code was stopped from outside. `sys.exit` is its own decision, unless a signal led to it."""
+    if not isinstance(error, SystemExit):
+        return not isinstance(error, Exception)
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))

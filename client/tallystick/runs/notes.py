@@ -1,0 +1,106 @@
+"""What a run remembers beside results: failures, the beginnings of waits, and the fields of its object.
+
+A note is a completed step that is named as a call is, so retention removes it with its run. Steps never change, so a
+note is withdrawn by a later one that names it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final, cast
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.log import EarlierStep, RunLog, returning
+from tallystick.runs.names import NOTE, call_name, call_parts
+
+FAILURE: Final = "failure"
+WAIT: Final = "wait"
+OBJECT: Final = "object"
+_FORGOTTEN: Final = "forgotten"
+_KINDS: Final = {NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, _FORGOTTEN)}
+
+
+@dataclass(slots=True, eq=False)
+class Note:
+    """One note.
+
+    Attributes:
+        key: says what it is about. A run has one note of each kind for a key.
+        cause: that of its entries in the log.
+        seq: its place in the log, if an earlier execution wrote it; otherwise 0.
+        was_sent: it may be stored.
+    """
+
+    name: str
+    kind: str
+    key: str
+    value: dict[str, Any]
+    cause: str = ""
+    seq: int = 0
+    was_sent: bool = False
+
+
+class Notes:
+    """The notes of one run."""
+
+    def __init__(self, run: str, log: RunLog) -> None:
+        self._run = run
+        self._log = log
+        self._notes: dict[tuple[str, str], Note] = {}
+        self._unwritten: dict[Note, None] = {}
+        self._writing = asyncio.Lock()
+        self._last_number = 0
+
+    async def load(self, steps: Iterable[EarlierStep]) -> list[Note]:
+        """Read the notes among the steps of earlier executions. Return them all, also those that were forgotten."""
+        found: list[Note] = []
+        for step in steps:
+            label, key, number = call_parts(step.name)
+            if label not in _KINDS:
+                continue
+            self._last_number = max(self._last_number, number)
+            if step.is_completed and (stored := await self._log.find(step.name)) is not None:
+                value = cast("dict[str, Any]", stored.result)
+                found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, was_sent=True))
+        forgotten = {name for note in found if note.kind == _FORGOTTEN for name in note.value["names"]}
+        self._notes = {(note.kind, note.key): note for note in found if note.name not in forgotten}
+        return found
+
+    def get(self, kind: str, key: str) -> Note | None:
+        """Return a note, or None."""
+        return self._notes.get((kind, key))
+
+    def add(self, kind: str, key: str, value: dict[str, Any], cause: str = "") -> Note:
+        """Make a note, which the next call of `write` stores. `key` is a digest."""
+        self._last_number += 1
+        note = Note(call_name(self._run, NOTE + kind, key, self._last_number), kind, key, value, cause)
+        self._notes[kind, key] = note
+        self._unwritten[note] = None
+        return note
+
+    async def write(self) -> None:
+        """Store the notes that were added. A run calls this before it does anything that may depend on them."""
+        if self._unwritten:
+            async with self._writing:
+                for note in list(self._unwritten):
+                    await self._write(note)
+
+    async def forget(self, notes: Iterable[Note]) -> None:
+        """Withdraw notes, all in one entry."""
+        names = []
+        for note in notes:
+            self._notes.pop((note.kind, note.key), None)
+            self._unwritten.pop(note, None)
+            if note.was_sent:
+                names.append(note.name)
+        if names:
+            async with self._writing:
+                await self._write(self.add(_FORGOTTEN, digest_of(list(names)), {"names": names}))
+
+    async def _write(self, note: Note) -> None:
+        if note in self._unwritten:
+            note.was_sent = True
+            await self._log.step(note.name, returning(note.value), repeats=True, cause=note.cause)
+            self._unwritten.pop(note, None)

@@ -1,0 +1,97 @@
+"""Warn about programs that a continued run cannot repeat faithfully.
+
+Programs that do these things can still be right, so they are not refused. Each warning is logged once in a process.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Iterable
+from typing import Any, Final
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import encode
+from tallystick.errors import Invalid
+
+_REMEMBERED: Final = 1000
+"""The number of warnings that are remembered, so that they are not logged again."""
+
+logger = logging.getLogger(__name__)
+
+
+@functools.lru_cache(maxsize=_REMEMBERED)
+def warn_once(text: str) -> None:
+    """Log a warning, unless it was logged before."""
+    logger.warning("%s", text)
+
+
+def used_agent_outside_steps(place: str) -> None:
+    """The run's code reads or writes its own agent."""
+    warn_once(
+        f"{place} reads or writes the run's own agent outside a step. A continued run does that again, so it may take "
+        "another way or write twice. Move it into a step; the parameter `state` gives a step the agent's state"
+    )
+
+
+def call_was_cancelled(label: str) -> None:
+    """The run's code has cancelled a call, and goes on."""
+    warn_once(
+        f"the call of {label} was cancelled and the run went on. A run does not remember that, so after a restart the "
+        "call is made again and may succeed. For a time limit, use timeout_s instead of asyncio.wait_for"
+    )
+
+
+def cleaned_up_while_waiting(label: str) -> None:
+    """A `finally` block has run steps because `ask` raised `TimeoutError`."""
+    warn_once(
+        f"{label} ran in a `finally` or `except` block although the run only waits for an answer. When the run "
+        "continues, that has already happened. Ask before the `try`, or wait for the answer without timeout_s"
+    )
+
+
+def step_changed(label: str, places: Iterable[str]) -> None:
+    """A step has changed its object or an argument."""
+    warn_once(
+        f"step {label} changed {', '.join(places)}. A continued run skips the step, so that change is lost. "
+        "Return the value instead, or keep it in the parameter `state`"
+    )
+
+
+def object_differs(what: str, fields: Iterable[str]) -> None:
+    """A method gets what was stored for another object."""
+    warn_once(
+        f"{what} belongs to an object that differs in {', '.join(fields)}. Results are found by function and "
+        "arguments, and `self` does not count. Pass what tells the objects apart as an argument"
+    )
+
+
+def child_not_kept(label: str) -> None:
+    """The result of a child run does not come back from JSON as it was."""
+    warn_once(
+        f"the result of the child run {label} cannot be stored as it is, so the child runs again if its caller is "
+        "continued. Return JSON, or annotate the function with a type that Pydantic can convert"
+    )
+
+
+def plain_fields(owner: Any) -> dict[str, str]:
+    """Return digests of those fields of an object that are JSON. Clients, locks and the like are left out."""
+    names = [
+        *getattr(owner, "__dict__", ()),
+        *(name for kind in type(owner).__mro__ for name in vars(kind).get("__slots__", ())),
+    ]
+    digests = {}
+    for name in names:
+        value = getattr(owner, name, None)
+        if not name.startswith("__") and (value is None or isinstance(value, str | int | float | list | tuple | dict)):
+            try:
+                encode(value)
+                digests[name] = digest_of(value)  # type: ignore[arg-type]  # `encode` has checked it
+            except (Invalid, TypeError, RuntimeError):  # It is not JSON, or another thread is changing it.
+                continue
+    return digests
+
+
+def differing(before: dict[str, str], after: dict[str, str]) -> list[str]:
+    """Return the names of the fields that differ between two results of `plain_fields`."""
+    return sorted(name for name in after if before.get(name) != after[name])

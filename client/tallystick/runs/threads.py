@@ -1,0 +1,62 @@
+"""Keep threads within their run, and notice steps that are called in threads or processes that have left it."""
+
+from __future__ import annotations
+
+import concurrent.futures.thread
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
+from typing import Final, ParamSpec, TypeVar
+
+from tallystick.runs.pitfalls import warn_once
+
+P = ParamSpec("P")
+ResultT = TypeVar("ResultT")
+
+_REMEDY: Final = "Use `agent.executor()` as the pool, or `asyncio.to_thread` in async code"
+
+_open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
+"""For each run that is open in this process, the threads that existed when it began."""
+
+
+class RunExecutor(ThreadPoolExecutor):
+    """A pool of threads whose tasks belong to the code that submitted them. `Agent.executor` returns it."""
+
+    def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
+        """Call a function in the pool, within the caller's run and step."""
+        context = copy_context()
+        return super().submit(lambda: context.run(fn, *args, **kwargs))
+
+
+@contextmanager
+def watching_threads() -> Iterator[None]:
+    """Count a run as open within the block."""
+    run = object()
+    _open_runs[run] = frozenset(threading.enumerate())
+    try:
+        yield
+    finally:
+        del _open_runs[run]
+
+
+def check_outside_run(label: str) -> None:
+    """Check the call of a step that needs a run, since it has `once_per` or `state`, and is called outside of any.
+
+    Raises:
+        RuntimeError: this is a thread of a pool that a run has probably started.
+    """
+    problem = f"step {label} is called outside any run, where nothing is stored and it can happen twice"
+    if runs := list(_open_runs.values()):
+        is_new = any(threading.current_thread() not in threads for threads in runs)
+        pool = concurrent.futures.thread.__file__
+        is_in_pool = any(frame.f_code.co_filename == pool for frame, _ in traceback.walk_stack(None))
+        if is_new and is_in_pool:
+            raise RuntimeError(f"{problem}: this pool's threads are not part of the run. {_REMEDY}")
+        if is_new or is_in_pool:
+            warn_once(f"{problem}: this thread is not part of a run. {_REMEDY}")
+    elif (processes := sys.modules.get("multiprocessing")) is not None and processes.parent_process() is not None:
+        warn_once(f"{problem}: a run does not reach into other processes. Start the process from within a step")
