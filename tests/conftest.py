@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, settings
 pytest_plugins = [
     "tests.plugins.kinds",
     "tests.plugins.encrypted_databases",
+    "tests.plugins.run_warnings",
     "tests.plugins.second_run",
     "tests.plugins.slow_tests",
     "tests.plugins.transports",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from dataclasses import replace
 from typing import Protocol
 
 from tallystick._model.json import JSON
@@ -48,7 +50,9 @@ class AskingPeople:
                 "the answer to question %s of agent %s does not fit, and is dropped", question.id, question.agent
             )
             await self._questions.withdraw(question.agent, question_id=question.id)
-            answer = await self._ask(question, timeout_s and max(0.0, began_s + timeout_s - loop.time()))
+            waited_s = loop.time() - began_s
+            anew = replace(question, asked_unix_ms=question.asked_unix_ms + math.ceil(waited_s * 1000))
+            answer = await self._ask(anew, timeout_s and max(0.0, timeout_s - waited_s))
         return answer
 
     async def _ask(self, question: Question, timeout_s: float | None) -> JSON:

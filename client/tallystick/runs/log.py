@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
 
@@ -150,10 +150,11 @@ class AgentLog:
 
     async def cause(self, seq: int) -> str | None:
         """Return the cause of an entry; None if retention has removed it."""
-        try:
-            return (await _first(self._agent.log(after_seq=seq - 1, limit=1))).cause
-        except Compacted:
-            return None
+        with suppress(Compacted):
+            entries = [each async for each in self._agent.log(after_seq=seq - 1, limit=1)]
+            if entries and entries[0].seq == seq:  # With `after_seq=0`, the log begins at its oldest retained entry.
+                return entries[0].cause
+        return None
 
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""

@@ -188,10 +188,12 @@ class Outcomes:
     async def _counted(self, call: Call) -> Call:
         caller, scope = call.caller, call.caller.scope
         count = scope.open_questions.pop((call.digest, caller.made_for), 0)
-        if not count and (scope.has_asked_done or call.twins):
+        if not count and (scope.asked_done or call.twins):
             wanted = Wanted(caller.asked, caller.is_done, caller.site, call.twins)
             count = await scope.counts.choose(call.digest, wanted, self.origins)
         count = count or scope.counts.next(call.digest)
+        if caller.made_for:
+            _check_asked_ahead(call, count)
         origin = Origin(caller.made_for, caller.site if caller.made_for else "", call.module, self._module)
         if scope.inside and caller.made_for:  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
@@ -210,3 +212,12 @@ class Outcomes:
     @staticmethod
     def _about(call: Call) -> dict[str, JSON]:
         return {"digest": call.digest, "count": call.count, "origin": call.cause}
+
+
+def _check_asked_ahead(call: Call, count: int) -> None:
+    """Warn about equal calls in a loop over a list that was filtered by `done()`: nothing says whose each one is."""
+    scope, made_for = call.caller.scope, call.caller.made_for
+    if call.name and (step := digest_of(call.name)) != made_for and step in scope.asked_done:
+        scope.asked_ahead = made_for
+    elif count > 1 and scope.asked_ahead == made_for:
+        pitfalls.asked_done_ahead(call.label)

@@ -50,6 +50,14 @@ def cleaned_up_while_waiting(label: str) -> None:
     )
 
 
+def asked_done_ahead(label: str) -> None:
+    """A loop makes equal calls for items that `done()` has filtered before it."""
+    warn_once(
+        f"{label} is called with equal arguments for several items, and done() was asked before the loop. After a "
+        "restart, one item can get the result of another. Ask done() inside the loop, or pass the item to the call"
+    )
+
+
 def step_changed(label: str, places: Iterable[str]) -> None:
     """A step has changed its object or an argument."""
     warn_once(

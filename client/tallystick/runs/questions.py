@@ -153,12 +153,13 @@ class Questions:
             listed = await self._open(agent, timeout_s)
             for question in listed:
                 yield question
-            known = {question.key for question in listed}
+            known = {(question.key, question.asked_unix_ms) for question in listed}  # It may be asked anew.
             request = state_pb2.WatchRequest(namespace=self._namespace, agent_prefix=prefix_of_questions(agent))
             with suppress(Compacted):  # the watch was behind: list them again
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:
                     async for event in events:
-                        if isinstance(event, MutationEvent) and (asked := _asked(event)) and asked.key not in known:
+                        asked = _asked(event) if isinstance(event, MutationEvent) else None
+                        if asked is not None and (asked.key, asked.asked_unix_ms) not in known:
                             yield asked
 
     async def withdraw(

@@ -26,6 +26,8 @@ class Scope:
         inside: name of the step that the code belongs to; "" for the run itself.
         has_state: the step, or one around it, has the agent's state as a parameter.
         open_questions: the counts of the questions whose last wait timed out, by digest and by what they are for.
+        asked_done: digests of the steps about which `done()` was asked.
+        asked_ahead: the step for which `done()` last said no, if the code then called one from an earlier `done()`.
         cancelled: the name of a call that was cancelled, or "".
     """
 
@@ -37,7 +39,8 @@ class Scope:
         self.order: Final = Order()
         self.failures: Final = Failures()
         self.open_questions: Final[dict[tuple[str, str], int]] = {}
-        self.has_asked_done = False
+        self.asked_done: Final[set[str]] = set()
+        self.asked_ahead = ""
         self.cancelled = ""
 
     def entered(self) -> AbstractContextManager[None]:
@@ -46,7 +49,7 @@ class Scope:
 
     def record_done(self, step: str, *, is_done: bool) -> None:
         """Record an answer of `done()`, which holds for the calls of this task until its next one."""
-        self.has_asked_done = True
+        self.asked_done.add(digest_of(step))
         _LAST_DONE.set((self, digest_of(step), is_done))
 
     def caller(self, *, is_thread: bool) -> Caller:

@@ -55,7 +55,7 @@ def rebuilt_error(stored: dict[str, Any]) -> Exception:
     """Return an exception that behaves like the stored one."""
     error = next(made for names in stored["classes"] if (made := _empty_error(names, stored)) is not None)
     if "members" not in stored:
-        error.args = tuple(_rebuilt(each, "an argument") for each in stored["args"])
+        object.__setattr__(error, "args", tuple(_rebuilt(each, "an argument") for each in stored["args"]))
     for name, value in stored["attributes"].items():
         with suppress(AttributeError, TypeError):  # it is read-only, or takes only one type
             object.__setattr__(error, name, _rebuilt(value, name))

@@ -1,11 +1,22 @@
 """The agent with LangGraph's functional API and its SQLite checkpointer."""
 
+import sys
+
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.func import entrypoint, task
 
-from tests.bench.libraries.world import TICKETS, ask_model, in_order, send_answer
+from tests.bench.libraries.world import (
+    TICKETS,
+    ask_model,
+    confirm,
+    in_order,
+    send_answer,
+    ship_by_express,
+    ship_by_post,
+)
 
 draft, send = task(ask_model), task(send_answer)
+express, post, confirmed = map(task, (ship_by_express, ship_by_post, confirm))
 
 with SqliteSaver.from_conn_string("agents.db") as saver:
 
@@ -14,5 +25,14 @@ with SqliteSaver.from_conn_string("agents.db") as saver:
         for ticket in in_order(tickets):
             send(ticket, draft(ticket).result()).result()
 
+    @entrypoint(checkpointer=saver)
+    def ship(tickets):
+        try:
+            express().result()
+        except ConnectionError:
+            post().result()
+        confirmed().result()
+
+    program = ship if "fallback" in sys.argv else support
     config = {"configurable": {"thread_id": "support"}}
-    support.invoke(None if saver.get(config) else TICKETS, config, durability="sync")
+    program.invoke(None if saver.get(config) else TICKETS, config, durability="sync")

@@ -30,3 +30,19 @@ def ask_model(ticket: int) -> str:
 def send_answer(ticket: int, answer: str) -> None:
     with SENT.open("a") as file:
         print(ticket, answer, file=file)
+
+
+def ship_by_express() -> None:
+    """The first choice, which fails only before the kill."""
+    if "killed" in sys.argv:
+        raise ConnectionError("no van is free")
+    send_answer(0, "express")
+
+
+def ship_by_post() -> None:
+    send_answer(0, "post")
+
+
+def confirm() -> None:
+    """The step after the shipment, in which the first start is killed."""
+    ask_model(KILLED_AFTER + 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from random import Random
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import tallystick
 from tallystick import Invalid
 from tallystick.runs import calls
+from tallystick.runs.retry import RetryPolicy
 
 
 @pytest.fixture(autouse=True)
@@ -91,3 +93,10 @@ async def test_outside_a_run_it_is_the_plain_function() -> None:
 
     assert await later("a") == "a"
     assert (later.__name__, later.__doc__) == ("later", "Waits.")  # type: ignore[attr-defined]
+
+
+def test_pauses_have_limits() -> None:
+    error, rng = ConnectionError(), Random(1)
+    assert RetryPolicy(retry_on=lambda _: 1e9).pause_s(error, 1, rng) == 3600
+    assert RetryPolicy(backoff=lambda _: -1).pause_s(error, 1, rng) == 0
+    assert 30 <= (RetryPolicy(attempts=10_000).pause_s(error, 5000, rng) or 0) <= 60

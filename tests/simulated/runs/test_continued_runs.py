@@ -1,0 +1,570 @@
+"""A continued run learns again what it learned the first time: failures, timeouts, counts, order and children."""
+
+import asyncio
+import itertools
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+import tallystick
+from tallystick import GiveUp, ops, step
+from tallystick.runs.questions import question_log
+from tallystick.runs.run import Run
+from tallystick.testing import SimCluster
+
+pytestmark = pytest.mark.usefixtures("run_warnings")
+
+
+class Killed(BaseException):
+    """Ends an execution as a kill does: nothing is forgotten."""
+
+
+class World:
+    """Everything outside the run. Services fail only in the first execution."""
+
+    def __init__(self):
+        self.execution, self.effects, self.client = 1, [], None
+        numbers = itertools.count(1)
+
+        @step(attempts=1)
+        async def flaky(item, delay_s=0):
+            await asyncio.sleep(delay_s)
+            if self.execution == 1 and item.startswith("bad"):
+                raise ConnectionError(item)
+            self.effects.append(item)
+            return item
+
+        @step
+        async def do(what):
+            self.effects.append(what)
+
+        @step
+        async def voucher():
+            return f"V{next(numbers)}"
+
+        @step(name="send", once_per="to")
+        async def send(to, what=None, *, effect_key):
+            self.effects.append((to, what))
+
+        self.flaky, self.do, self.voucher, self.send = flaky, do, voucher, send
+
+    def kill(self, execution=1):
+        if self.execution == execution:
+            raise Killed
+
+    def play(self, program, *, executions=4, answer=True):
+        """Executes a program until it returns, with answers in between. Returns how each execution ended."""
+        ends = []
+
+        async def scenario(cluster):
+            async with cluster.connect() as self.client:
+                while "ok" not in ends and self.execution <= executions:
+                    try:
+                        await self.client.agent("a").run(program)
+                        ends.append("ok")
+                    except (Exception, Killed) as error:  # noqa: BLE001 - the test compares its name
+                        ends.append(type(error).__name__)
+                    for question in [each async for each in self.client.questions() if answer]:
+                        await self.client.answer(question.id, value=True)
+                    self.execution += 1
+
+        with SimCluster(nodes=1, seed=3) as cluster:
+            cluster.run(scenario, within_s=200)
+        return ends
+
+
+@pytest.fixture
+def world():
+    return World()
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
+
+
+def test_a_fallback_is_kept_although_the_first_choice_works_again(world):
+    async def ship(agent):
+        try:
+            await world.flaky("bad")
+        except ConnectionError as error:
+            await world.do(f"fallback after {error}")
+        world.kill(1)
+        world.kill(2)
+
+    assert world.play(ship) == ["Killed", "Killed", "ok"]
+    assert world.effects == ["fallback after bad"]
+
+
+def test_a_failure_is_stored_before_the_code_sees_it(world):
+    async def ship(agent):
+        try:
+            await world.flaky("bad")
+        except ConnectionError:
+            world.effects.append("seen")
+            world.kill()
+
+    assert world.play(ship) == ["Killed", "ok"]
+    assert world.effects == ["seen", "seen"]
+
+
+def test_an_error_of_tallystick_in_a_step_is_remembered_too(world):
+    @step
+    async def profile():
+        return (await world.client.agent("profile").read()).state
+
+    async def greet(agent):
+        try:
+            await world.do(await profile())
+        except tallystick.NotFound as error:
+            assert error.reason is tallystick.Reason.AGENT_NOT_FOUND  # noqa: PT017 - the program's own handler
+            await world.do("stranger")
+        await world.client.agent("profile").update({"name": "Ann"})
+        world.kill()
+
+    assert world.play(greet) == ["Killed", "ok"]
+    assert world.effects == ["stranger"]
+
+
+def test_a_step_that_calls_steps_keeps_their_failures_through_a_kill(world):
+    @step
+    async def outer():
+        try:
+            await world.flaky("bad")
+        except ConnectionError:
+            await world.do("fallback")
+        world.kill()
+
+    async def ship(agent):
+        await outer()
+
+    assert world.play(ship) == ["Killed", "ok"]
+    assert world.effects == ["fallback"]
+
+
+def test_an_inner_failure_that_ended_the_execution_is_tried_again(world):
+    @step
+    async def outer():
+        await world.flaky("bad")
+
+    async def ship(agent):
+        await outer()
+
+    assert world.play(ship) == ["ConnectionError", "ok"]
+
+
+@pytest.mark.parametrize("has_cleanup", [False, True])
+def test_all_failures_of_one_gather_are_tried_again_together(world, has_cleanup):
+    async def batch(agent):
+        try:
+            results = await asyncio.gather(*(world.flaky(f"bad{n}", n) for n in range(4)), return_exceptions=True)
+            if isinstance(results[0], Exception):
+                raise results[0]
+        finally:
+            if has_cleanup:
+                await world.do("cleanup")
+
+    assert world.play(batch) == ["ConnectionError", "ok"]
+
+
+def test_a_group_of_failures_forgets_no_other(world):
+    async def batch(agent):
+        try:
+            await world.flaky("bad first choice")
+        except ConnectionError:
+            await world.do("fallback")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(world.flaky("bad"))
+
+    assert world.play(batch) == ["ExceptionGroup", "ok"]
+    assert world.effects == ["fallback", "bad"]
+
+
+def test_an_error_of_tallystick_forgets_nothing(world):
+    async def ship(agent):
+        try:
+            await world.flaky("bad")
+        except ConnectionError:
+            await world.do("fallback")
+            if world.execution == 1:
+                await world.client.agent("nobody").read()
+
+    assert world.play(ship) == ["NotFound", "ok"]
+    assert world.effects == ["fallback"]
+
+
+def test_a_question_in_an_except_block_keeps_the_failure(world):
+    async def ship(agent):
+        try:
+            await world.flaky("bad")
+        except ConnectionError:
+            await world.do("hold")
+            if await agent.ask("Use the post?", timeout_s=0):
+                await world.do("post")
+
+    assert world.play(ship) == ["TimeoutError", "ok"]
+    assert world.effects == ["hold", "post"]
+
+
+@pytest.mark.parametrize("question_id", [None, "refund-7"])
+@pytest.mark.parametrize("timeout_s", [0, 5])
+def test_a_late_answer_does_not_undo_a_timeout(world, question_id, timeout_s):
+    async def refund(agent):
+        try:
+            await agent.ask("Refund?", id=question_id, timeout_s=timeout_s)
+            await world.do("pay")
+        except TimeoutError:
+            await world.do("reject")
+        world.kill()
+
+    assert world.play(refund) == ["Killed", "ok"]
+    assert world.effects == ["reject"]
+
+
+@pytest.mark.parametrize(("answer", "left_s"), [(False, 10), (True, 0)])
+def test_a_deadline_counts_across_a_kill_and_an_answer_wins_over_it(world, answer, left_s):
+    async def refund(agent):
+        began_s = now_s()
+        asked = asyncio.create_task(agent.ask("Refund?", timeout_s=49 if answer and world.execution > 1 else 60))
+        if world.execution == 1:
+            await asyncio.sleep(50)
+            asked.cancel()
+            world.kill()
+        with suppress(TimeoutError):
+            world.effects.append(await asked)
+        world.effects.append(round(now_s() - began_s))
+
+    assert world.play(refund, answer=answer) == ["Killed", "ok"]
+    assert world.effects == [*[True] * answer, left_s]
+
+
+def test_a_timeout_that_ended_the_execution_gets_its_whole_time_again(world):
+    async def refund(agent):
+        began_s = now_s()
+        try:
+            await agent.ask("Refund?", timeout_s=5)
+        finally:
+            world.effects.append(round(now_s() - began_s))
+
+    assert world.play(refund, executions=2, answer=False) == ["TimeoutError"] * 2
+    assert world.effects == [5, 5]
+
+
+def test_asking_again_after_a_timeout_waits_for_the_same_question(world):
+    async def remind(agent):
+        for reminder in range(4):
+            try:
+                return await world.do(await agent.ask("Refund?", timeout_s=1))
+            except TimeoutError:
+                await world.do(f"reminder {reminder}")
+            if reminder == 1 and world.execution == 1:
+                assert len([each async for each in world.client.questions()]) == 1
+                world.kill()
+        return None
+
+    assert world.play(remind) == ["Killed", "ok"]
+    assert world.effects == ["reminder 0", "reminder 1", True]
+
+
+def test_an_answer_that_does_not_fit_is_asked_for_again(world):
+    async def person():
+        async for question in world.client.questions(follow=True):
+            if world.effects:
+                return await world.client.answer(question.id, value=False)
+            world.effects.append("raw")
+            await world.client.agent(question_log("a", question.id)).append(ops.set("/answer", "no"))
+        return None
+
+    async def refund(agent):
+        answering = asyncio.create_task(person())
+        world.effects.append(await agent.ask("Refund?"))
+        await answering
+
+    assert world.play(refund) == ["ok"]
+    assert world.effects == ["raw", False]
+
+
+def test_giving_up_in_a_step_asks_nobody_later(world):
+    @step(name="sms", once_per="number", attempts=3)
+    async def sms(number):
+        world.effects.append(number)
+        if world.execution == 1:
+            raise GiveUp(ValueError("no such number"))
+
+    async def nightly(agent):
+        async with asyncio.timeout(30):
+            await sms("7")
+
+    assert world.play(nightly, answer=False) == ["ValueError", "ok"]
+    assert world.effects == ["7", "7"]
+
+
+@pytest.mark.parametrize("first_end", [GiveUp(ValueError()), ConnectionError()])
+def test_new_arguments_get_their_turn_if_a_step_gives_up_on_the_old_ones(world, first_end):
+    @step(name="mail", once_per="to", attempts=1)
+    async def mail(to, text, *, effect_key):
+        world.effects.append(text)
+        if text == "text 1":
+            raise first_end if world.execution == 1 else GiveUp(ValueError())
+
+    async def write(agent):
+        await mail("ann", f"text {world.execution}")
+
+    assert world.play(write)[1:] == ["ok"]
+    assert world.effects == ["text 1"] * (1 if isinstance(first_end, GiveUp) else 2) + ["text 2"]
+
+
+def test_a_run_that_gives_up_begins_anew(world):
+    async def order(agent):
+        await world.do("reserve")
+        try:
+            await world.flaky("bad")
+        except ConnectionError as error:
+            await world.do("release")
+            raise GiveUp(error) from None
+        await world.do("confirm")
+
+    assert world.play(order) == ["ConnectionError", "ok"]
+    assert world.effects == ["reserve", "release", "reserve", "bad", "confirm"]
+
+
+@pytest.mark.parametrize(
+    ("options", "pauses_s"),
+    [
+        ({"retry_on": KeyError}, []),
+        ({"retry_on": (KeyError, OSError), "backoff": 0}, [0, 0]),
+        ({"retry_on": lambda error: error.errno}, [7, 7]),
+        ({"retry_on": lambda error: None}, []),
+        ({"retry_on": lambda error: True, "backoff": lambda attempt: 10 * attempt}, [10, 20]),
+    ],
+)
+def test_the_retry_policy_chooses_errors_and_pauses(world, options, pauses_s, caplog):
+    @step(attempts=3, **options)
+    async def fetch():
+        world.effects.append(now_s())
+        raise OSError(7, "busy")
+
+    async def work(agent):
+        await fetch()
+
+    assert world.play(work, executions=1) == ["OSError"]
+    assert [round(later - first) for first, later in itertools.pairwise(world.effects)] == pauses_s
+    assert caplog.text.count("fetch of agent a failed") == len(pauses_s)
+
+
+def test_the_timeout_of_a_step_is_remembered(world, run_warnings):
+    @step(timeout_s=2, attempts=2)
+    async def slow():
+        world.effects.append("slow")
+        await asyncio.sleep(60 if world.execution == 1 else 0)
+
+    async def work(agent):
+        try:
+            await slow()
+        except TimeoutError as error:
+            await world.do("may have happened" in str(error))
+        world.kill()
+
+    assert world.play(work) == ["Killed", "ok"]
+    assert world.effects == ["slow", "slow", True]
+    assert run_warnings() == []
+
+
+def test_wait_for_around_a_step_gets_a_warning_if_the_run_goes_on(world, run_warnings):
+    async def work(agent):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(world.flaky("slow", 60), 1)
+
+    assert world.play(work) == ["ok"]
+    (warning,) = run_warnings()
+    assert "flaky was cancelled" in warning
+
+
+def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
+    @step
+    async def tool(name, *, effect_key):
+        world.effects.append(effect_key)
+        world.kill()
+
+    async def turn(agent):
+        await tool("search")
+        await tool("search")
+        if world.execution == 2:
+            raise GiveUp(ValueError())
+
+    assert world.play(turn) == ["Killed", "ValueError", "ok"]
+    assert world.effects[0] == world.effects[1]
+    assert len(set(world.effects)) == 4
+
+
+@pytest.mark.parametrize("order", ["same", "reversed", "parallel", "compacted"])
+def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
+    async def serve(customer):
+        if not await world.send.done(customer):
+            voucher = await world.voucher()
+            made.setdefault(customer, voucher)
+            if customer != "ann" and world.execution == 1:
+                return
+            await world.send(customer, voucher)
+
+    async def campaign(agent):
+        customers = ["ann", "bob", "cy"][:: -1 if order != "same" and world.execution > 1 else 1]
+        if order == "parallel":
+            await asyncio.gather(*map(serve, customers))
+        else:
+            for customer in customers:
+                await serve(customer)
+        if order == "compacted" and world.execution == 1:
+            assert not (await agent.compact()).held
+        world.kill()
+
+    made = {}
+    assert world.play(campaign) == ["Killed", "ok"]
+    assert len({voucher for _, voucher in world.effects}) == 3
+    assert order == "compacted" or dict(world.effects) == made
+
+
+@pytest.mark.parametrize("is_parallel", [False, True])
+def test_an_equal_call_after_the_loop_gets_no_customers_voucher(world, is_parallel):
+    async def serve(customer):
+        if not await world.send.done(customer):
+            await world.send(customer, await world.voucher())
+
+    async def campaign(agent):
+        if is_parallel:
+            await asyncio.gather(serve("ann"), serve("bob"))
+        else:
+            await serve("ann")
+            await serve("bob")
+        world.kill(1)
+        await world.do(await world.voucher())
+        world.kill(2)
+
+    assert world.play(campaign) == ["Killed", "Killed", "ok"]
+    assert world.effects[2:] == ["V3"]
+
+
+def test_one_customer_does_not_get_the_failure_or_the_question_of_another(world):
+    async def campaign(agent):
+        for customer in ("ann", "bob"):
+            if not await world.send.done(customer):
+                stock = "none"
+                with suppress(ConnectionError):
+                    stock = await world.flaky("bad stock")
+                with suppress(TimeoutError):
+                    stock += f", {await agent.ask('Fine?', timeout_s=0)}"
+                await world.send(customer, stock)
+                world.kill()
+
+    assert world.play(campaign) == ["Killed", "ok"]
+    assert world.effects == [("ann", "none"), "bad stock", ("bob", "bad stock")]
+
+
+@pytest.mark.parametrize("is_once", [False, True])
+def test_the_same_call_wins_a_race_again(world, is_once):
+    @step(name="offer", once_per="supplier" if is_once else ())
+    async def offer(supplier, delay_s):
+        await asyncio.sleep(delay_s)
+        return supplier
+
+    async def buy(agent):
+        offers = [asyncio.create_task(offer(f"s{n}", delay_s)) for n, delay_s in enumerate([3, 1, 4, 2])]
+        (first,), _ = await asyncio.wait(offers, return_when=asyncio.FIRST_COMPLETED)
+        world.effects.append([first.result(), *[await each for each in asyncio.as_completed(offers)][1:]])
+        world.kill()
+
+    assert world.play(buy) == ["Killed", "ok"]
+    assert world.effects == [["s1", "s3", "s0", "s2"]] * 2
+
+
+@dataclass
+class Finding:
+    topic: str
+
+
+def test_a_finished_child_does_not_run_again(world):
+    async def child(agent, *, topic) -> Finding:
+        await world.do(topic)
+        return Finding(topic)
+
+    async def parent(agent):
+        for _ in range(2):
+            assert await world.client.agent("child").run(child, topic="tides") == Finding("tides")
+        world.kill()
+
+    assert world.play(parent) == ["Killed", "ok"]
+    assert world.effects == ["tides", "tides"]
+
+
+def test_a_continued_caller_ends_the_run_of_its_child(world, monkeypatch):
+    end = Run.end
+
+    async def killed_before_the_end(run):
+        world.kill()
+        await end(run)
+
+    async def child(agent):
+        await world.do("work")
+
+    async def parent(agent):
+        await world.client.agent("child").run(child)
+        world.effects.append("returned")
+        await world.client.agent("child").run(child)  # a new run, since the first one has ended
+
+    monkeypatch.setattr(Run, "end", killed_before_the_end)
+    assert world.play(parent) == ["Killed", "ok"]
+    assert world.effects == ["work", "returned", "work"]
+
+
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_the_failure_of_a_child_is_remembered(world, gives_up):
+    async def child(agent):
+        try:
+            await world.flaky("bad")
+        except ConnectionError as error:
+            raise GiveUp(error) if gives_up else error from None
+
+    async def parent(agent):
+        try:
+            await world.client.agent("child").run(child)
+        except ConnectionError:
+            await world.do("fallback")
+        world.kill()
+
+    assert world.play(parent) == ["Killed", "ok"]
+    assert world.effects == ["fallback"]
+
+
+def test_a_result_that_would_change_is_returned_as_it_is_with_a_warning(world, run_warnings):
+    async def child(agent):
+        return (1, 2)
+
+    async def parent(agent):
+        world.effects.append(await world.client.agent("child").run(child))
+        world.kill()
+
+    assert world.play(parent) == ["Killed", "ok"]
+    assert world.effects == [(1, 2)] * 2
+    assert "child runs again" in run_warnings()[0]
+
+
+def test_a_child_does_not_hold_back_a_pause(world):
+    async def child(agent):
+        async with world.client.agent("a").pause(wait_s=20):
+            world.effects.append("paused")
+
+    async def parent(agent):
+        await world.client.agent("child").run(child)
+
+    assert world.play(parent) == ["ok"]
+    assert world.effects == ["paused"]
+
+
+def test_continuing_is_logged_with_the_way_to_begin_again(world, caplog):
+    async def nightly(agent):
+        await world.do("sales")
+        await world.flaky("bad")
+
+    assert world.play(nightly) == ["ConnectionError", "ok"]
+    (line,) = [each for each in caplog.messages if "continues" in each]
+    assert "with 1 kept results; resume=False begins again" in line

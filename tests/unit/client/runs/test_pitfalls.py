@@ -1,0 +1,191 @@
+"""Programs that would silently do the wrong thing in a run are refused, or get a warning."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tallystick import GiveUp, Invalid, step
+from tallystick.runs import calls
+from tallystick.testing import run
+
+pytestmark = pytest.mark.usefixtures("run_warnings")
+
+
+def notifier(channel, told):
+    def tell():
+        told.append(channel)
+
+    @step(name="notify", once_per="order")
+    def notify(order):
+        tell()
+
+    return notify
+
+
+def test_the_second_function_of_a_factory_is_refused_when_it_is_called():
+    def ship(agent, channels):
+        for channel in channels:
+            notifier(channel, told)(7)
+
+    told = []
+    run(ship, ["mail", "mail"])
+    with pytest.raises(Invalid, match=r"once::notify:7.*captured other values"):
+        run(ship, ["mail", "sms"])
+    assert told == ["mail", "mail"]
+
+
+def test_a_method_that_happens_once_warns_about_another_object(run_warnings):
+    class Channel:
+        def __init__(self, kind):
+            self.kind = kind
+
+        @step(name="notify", once_per="order")
+        def notify(self, order): ...
+
+    def ship(agent, kinds):
+        for kind in kinds:
+            Channel(kind).notify(7)
+
+    run(ship, ["mail", "mail"])
+    assert run_warnings() == []
+    run(ship, ["mail", "sms"])
+    assert "differs in kind" in run_warnings()[0]
+
+
+def test_a_step_that_changes_its_object_or_an_argument_gets_one_warning(run_warnings):
+    class Basket:
+        def __init__(self):
+            self.prices, self.lock = [], threading.Lock()
+
+        @step
+        def load(self, seen, unchanged):
+            self.prices.append(40)
+            seen.append(1)
+
+        @step
+        def total(self, rates):
+            return sum(self.prices)
+
+    def bill(agent):
+        for _ in range(2):
+            Basket().load([], {"a": (1, 2)})
+            Basket().total({1: b"\xff"})
+
+    run(bill)
+    (warning,) = run_warnings()
+    assert "Basket.load changed self.prices, its argument seen." in warning
+
+
+def test_a_step_that_happens_once_is_refused_in_a_pool_that_has_left_the_run(run_warnings):
+    told = []
+    notify = notifier("mail", told)
+
+    def greet(agent, make_pool):
+        with pools[make_pool](agent) as pool:
+            list(pool.map(notify, [1, 1]))
+
+    pools = {"plain": lambda _: ThreadPoolExecutor(1), "own": lambda agent: agent.executor(1)}
+    with pytest.raises(RuntimeError, match=r"agent\.executor\(\)"):
+        run(greet, "plain")
+    assert told == []
+    run(greet, make_pool="own")
+    with ThreadPoolExecutor(1) as pool:  # No run is open, so it is the plain function.
+        pool.submit(notify, 1).result()
+    assert (told, run_warnings()) == (["mail", "mail"], [])
+
+
+async def test_run_in_executor_is_refused_too():
+    async def greet(agent):
+        await asyncio.get_running_loop().run_in_executor(None, notifier("mail", []), 1)
+
+    with pytest.raises(RuntimeError, match=r"asyncio\.to_thread"):
+        await run(greet)
+
+
+@pytest.mark.parametrize("where", ["new thread", "old pool"])
+def test_other_threads_that_have_left_the_run_get_a_warning(run_warnings, where):
+    def greet(agent):
+        if where == "old pool":
+            pool.submit(notifier("mail", told), 1).result()
+        else:
+            thread = threading.Thread(target=notifier("mail", told), args=(1,))
+            thread.start()
+            thread.join()
+
+    told = []
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        run(greet)
+    assert told == ["mail"]
+    assert "not part of a run" in run_warnings()[0]
+
+
+def test_a_generator_is_refused_as_the_function_of_a_run():
+    def progress(agent):
+        yield
+
+    async def streaming(agent):
+        yield
+
+    for function in (progress, streaming):
+        with pytest.raises(Invalid, match="generator"):
+            run(function)
+
+
+def test_a_default_that_is_not_json_is_left_out_but_refused_as_an_argument():
+    not_given = object()
+
+    @step
+    def draft(text, temperature=not_given):
+        return temperature is not_given
+
+    def work(agent, passes):
+        return draft("a", not_given) if passes else draft("a")
+
+    assert run(work, passes=False) is True
+    with pytest.raises(Invalid, match="temperature"):
+        run(work, passes=True)
+
+
+def test_an_ordinary_parameter_named_state_is_explained():
+    @step
+    def tax(amount, state): ...
+
+    def bill(agent):
+        tax(10, "CA")
+
+    with pytest.raises(TypeError, match=r"tax: .*The run fills `state`.*rename"):
+        run(bill)
+
+
+def test_the_refusal_of_a_renamed_step_names_the_way_out():
+    def send(ticket): ...
+    def send_answer(ticket): ...
+
+    step(name="answer")(send)
+    with pytest.raises(Invalid, match="restart the kernel"):
+        step(name="answer")(send_answer)
+    assert list(calls._names) == ["answer"]
+
+
+def test_the_caller_gets_the_error_of_giving_up_with_and_without_a_run():
+    @step
+    def refuse():
+        attempts.append(1)
+        raise GiveUp(KeyError("no stock"))
+
+    def in_step(agent):
+        refuse()
+
+    def in_run(agent):
+        raise GiveUp(KeyError("no stock"))
+
+    attempts = []
+    for call in (refuse, lambda: run(in_step), lambda: run(in_run)):
+        with pytest.raises(KeyError, match="no stock"):
+            call()
+    assert len(attempts) == 2
+    with pytest.raises(TypeError, match="takes the exception"):
+        GiveUp("no stock")

@@ -1,0 +1,132 @@
+"""An error that a run remembers behaves like the first one, or says what it has lost."""
+
+import errno
+import http
+import json
+import subprocess
+import urllib.error
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pydantic
+import pytest
+
+import tallystick
+from tallystick._model.json import decode, encode
+from tallystick.runs.stored_errors import VALUE_BYTES, rebuilt_error, stored_error
+
+
+def again(error):
+    return rebuilt_error(decode(encode(stored_error(error))))
+
+
+class Response:
+    def __init__(self):
+        self.status_code = http.HTTPStatus.NOT_FOUND
+        self.headers = {"Authorization": "Bearer hunter2"}
+        self.stream = iter(())
+        self._body = "hunter2"
+
+    def json(self): ...
+
+
+class ApiError(Exception):
+    def __init__(self, *, response):
+        self.response, self.api_key = response, "hunter2"
+
+    def __str__(self):
+        return f"{self.response.json()} from the service"
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+def raised(function, *args):
+    with pytest.raises(Exception) as caught:  # noqa: PT011 - whatever it raises
+        function(*args)
+    return caught.value
+
+
+@pytest.mark.parametrize(
+    ("error", "attributes"),
+    [
+        (KeyError(("a", 1)), ["args"]),
+        (FileNotFoundError(errno.ENOENT, "missing", "a.txt"), ["errno", "strerror", "filename", "filename2"]),
+        (OSError("only a text"), ["errno"]),
+        (raised(json.loads, "{"), ["pos", "msg", "doc"]),
+        (raised(b"\xff".decode), ["object", "start", "reason"]),
+        (subprocess.CalledProcessError(2, ["ls"], b"\xff"), ["returncode", "cmd", "output"]),
+        (urllib.error.URLError(ConnectionRefusedError(111, "refused")), []),
+        (
+            tallystick.Conflict("taken", reason=tallystick.Reason.LEASE_HELD, metadata={"a": "b"}),
+            ["metadata", "advice"],
+        ),
+        (FrozenError(7), ["code"]),
+        (ValueError(object()), []),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_an_error_comes_back_with_its_class_text_and_attributes(error, attributes):
+    rebuilt = again(error)
+    assert isinstance(rebuilt, type(error))
+    assert (type(rebuilt).__name__, str(rebuilt)) == (type(error).__name__, str(error))
+    assert [getattr(rebuilt, name) for name in attributes] == [getattr(error, name) for name in attributes]
+
+
+def test_an_object_in_an_error_has_its_plain_fields_and_refuses_the_rest():
+    error = ApiError(response=Response())
+    rebuilt = again(error)
+    assert isinstance(rebuilt, ApiError) and str(rebuilt) == str(error)
+    assert rebuilt.response and rebuilt.response.status_code is http.HTTPStatus.NOT_FOUND
+    assert getattr(rebuilt.response, "status", None) is None
+    for lost in ("json", "stream", "headers"):
+        with pytest.raises(tallystick.Invalid, match=rf"response\.{lost} could not .* inside the step"):
+            getattr(rebuilt.response, lost)
+    assert b"hunter2" not in encode(stored_error(error))
+
+
+def test_a_value_that_is_too_large_cannot_be_mistaken_for_another():
+    error = ValueError("short")
+    error.body = "x" * VALUE_BYTES
+    body = again(error).body
+    for use in (bool, len, str, lambda each: each == "", lambda each: "x" in each, lambda each: each.strip()):
+        with pytest.raises(tallystick.Invalid):
+            use(body)
+
+
+def test_a_class_is_found_wherever_it_is_defined_and_never_imported():
+    class LocalError(LookupError): ...
+
+    assert type(again(LocalError("a"))) is LocalError
+    stored = stored_error(LocalError("a"))
+    stored["classes"][0] = ["this", "Error"]  # Importing it would print a poem.
+    assert type(rebuilt_error(stored)) is LookupError
+    stored["classes"][0] = ["subprocess", "Popen"]
+    assert type(rebuilt_error(stored)) is LookupError
+
+
+def test_groups_and_causes_keep_their_errors():
+    group = ExceptionGroup("two", [KeyError("a"), ExceptionGroup("inner", [OSError(5, "io")])])
+    group.__cause__ = ValueError("first")
+    rebuilt = again(group)
+    assert repr(rebuilt.exceptions) == repr(group.exceptions)
+    assert repr(rebuilt.__cause__) == "ValueError('first')"
+
+
+def test_an_error_that_contains_itself_is_stored():
+    error = ValueError("loop")
+    error.itself, error.around = error, SimpleNamespace(error=error)
+    assert str(again(error).itself) == "loop"
+
+
+def test_the_error_of_a_pydantic_model_is_caught_as_one():
+    class Answer(pydantic.BaseModel):
+        count: int
+
+    rebuilt = again(raised(Answer.model_validate, {"count": "many"}))
+    assert isinstance(rebuilt, pydantic.ValidationError)
+    assert [(each["type"], each["loc"], each["input"]) for each in rebuilt.errors()] == [
+        ("int_parsing", ("count",), "many")
+    ]
