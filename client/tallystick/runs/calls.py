@@ -178,6 +178,7 @@ class StepCall:
         except TimeoutError:
             if not limit.expired():
                 raise
+        scope.failures.was_interrupted = True
         raise TimeoutError(f"step {self.step.label} took longer than {timeout_s} s; its effect may have happened")
 
     @property

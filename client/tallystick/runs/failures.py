@@ -47,6 +47,8 @@ class Failures:
 
     def __init__(self) -> None:
         self.has_ended = False
+        self.was_interrupted = False
+        """The time limit of its step has cancelled the code, so the `TimeoutError` is not its own."""
         self._raised: list[Failure] = []
         self._calls = 0
         self._last_calls: dict[int, tuple[BaseException | None, int, str]] = {}
@@ -69,7 +71,7 @@ class Failures:
 
     def forgotten_by(self, error: BaseException) -> list[Failure]:
         """Return the failures to forget if this error ends the execution."""
-        if not self._raised or _is_kill(error):
+        if not self._raised or self.was_interrupted or _is_kill(error):
             return []
         if isinstance(error, TallystickError):
             return self._matching(error)

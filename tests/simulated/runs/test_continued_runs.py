@@ -370,6 +370,23 @@ def test_the_timeout_of_a_step_is_remembered(world, run_warnings):
     assert run_warnings() == []
 
 
+def test_an_attempt_that_timed_out_keeps_the_failures_of_its_steps(world):
+    @step(timeout_s=2)
+    async def outer():
+        try:
+            await world.flaky("bad")
+        except ConnectionError:
+            await world.do("fallback")
+        world.execution += 1
+        await asyncio.sleep(60 if world.execution == 2 else 0)
+
+    async def work(agent):
+        await outer()
+
+    assert world.play(work) == ["ok"]
+    assert world.effects == ["fallback"]
+
+
 def test_wait_for_around_a_step_gets_a_warning_if_the_run_goes_on(world, run_warnings):
     async def work(agent):
         with suppress(TimeoutError):
