@@ -4,7 +4,8 @@
 - Values are compared as JSON, not as Python: `true` is not 1, and 1 is not 1.0.
 - A payload reference is replaced as a whole, since nodes find references only in complete values.
 - Lists are compared by index, after removing equal items at both ends. So one insertion or removal of any length gives
-  only that part. With several, the difference is not the shortest one, but takes linear time.
+  only that part. Items that have only shifted, as in a window of the last messages, are not changes.
+- The indexes in a path are those of the first value, except for the last one of an added item.
 """
 
 from __future__ import annotations
@@ -12,11 +13,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import compress, count
+from operator import is_not
 from typing import Literal
 
 import orjson
 
 from tallystick._model.json import JSON, PAYLOAD, dumps, pointer
+from tallystick.history.list_alignment import unmatched
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +73,14 @@ def digest(value: JSON) -> bytes:
     return hashlib.sha256(canonical(value)).digest()
 
 
+def _common_start(one: list[JSON], other: list[JSON]) -> int:
+    """Return the number of equal items at the start of two lists. Shared objects are skipped without a Python loop."""
+    for index in compress(count(), map(is_not, one, other)):
+        if not same(one[index], other[index]):
+            return index
+    return min(len(one), len(other))
+
+
 def _diff(path: str, before: JSON, after: JSON) -> Iterator[StateChange]:
     if before is after:
         return
@@ -82,6 +94,8 @@ def _diff(path: str, before: JSON, after: JSON) -> Iterator[StateChange]:
 
 def _diff_objects(path: str, before: dict[str, JSON], after: dict[str, JSON]) -> Iterator[StateChange]:
     for key in sorted(before.keys() | after.keys()):
+        if key in before and key in after and before[key] is after[key]:
+            continue
         inner = f"{path}{pointer(key)}"
         if key not in after:
             yield StateChange("remove", inner, before[key], None)
@@ -92,18 +106,17 @@ def _diff_objects(path: str, before: dict[str, JSON], after: dict[str, JSON]) ->
 
 
 def _diff_lists(path: str, before: list[JSON], after: list[JSON]) -> Iterator[StateChange]:
-    shorter = min(len(before), len(after))
-    head = 0
-    while head < shorter and same(before[head], after[head]):
-        head += 1
-    tail = 0
-    while tail < shorter - head and same(before[-1 - tail], after[-1 - tail]):
-        tail += 1
-    before_end, after_end = len(before) - tail, len(after) - tail
-    both = min(before_end, after_end)
-    for index in range(head, both):
-        yield from _diff(f"{path}/{index}", before[index], after[index])
-    for index in reversed(range(both, before_end)):  # last first, so that the other indexes stay valid
-        yield StateChange("remove", f"{path}/{index}", before[index], None)
-    for index in range(both, after_end):
-        yield StateChange("add", f"{path}/{index}", None, after[index])
+    head = _common_start(before, after)
+    tail = _common_start(before[head:][::-1], after[head:][::-1])
+    old, new = before[head : len(before) - tail], after[head : len(after) - tail]
+    gaps = [(range(len(old)), range(len(new)))]
+    if old and new and len(old) + len(new) > 2:
+        gaps = unmatched([*map(canonical, old)], [*map(canonical, new)])
+    for removed, added in reversed(gaps):  # last first, so that the other indexes stay valid
+        start, both = head + removed.start, min(len(removed), len(added))
+        for number in range(both):
+            yield from _diff(f"{path}/{start + number}", old[removed[number]], new[added[number]])
+        for number in reversed(range(both, len(removed))):
+            yield StateChange("remove", f"{path}/{start + number}", old[removed[number]], None)
+        for number in range(both, len(added)):
+            yield StateChange("add", f"{path}/{start + number}", None, new[added[number]])

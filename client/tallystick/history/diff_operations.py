@@ -96,8 +96,8 @@ def _operation(before: JSON, change: StateChange) -> Operation:
 def _parent(document: JSON, path: str) -> JSON:
     """Return the object or list that contains a path.
 
-    The first document always has it: `diff` descends only where both documents have a value, and adds or removes list
-    items only after those that both have.
+    The first document always has it: `diff` descends only where both documents have a value, and changes a list from
+    its end to its start.
     """
     node = document
     for key in split_pointer(path)[:-1]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import random
 
 import pytest
 from hypothesis import given
@@ -10,6 +11,8 @@ from hypothesis import strategies as st
 
 from tallystick import JSON
 from tallystick.history.diff import StateChange, diff, same
+from tallystick.history.diff_operations import operations
+from tallystick.outbox.apply_operations import apply_operation
 
 SCALARS = st.none() | st.booleans() | st.integers(-3, 3) | st.sampled_from([0.0, 1.0, 2.5]) | st.sampled_from(["", "a"])
 DOCUMENTS: st.SearchStrategy[JSON] = st.recursive(
@@ -85,3 +88,50 @@ def test_as_a_patch_it_has_before_as_an_extra_member() -> None:
         {"op": "remove", "path": "/b", "before": None},
         {"op": "add", "path": "/c", "value": 3},
     ]
+
+
+@pytest.mark.parametrize(
+    "items",
+    [list(range(301)), [["ok", number][number % 2] for number in range(301)], [number % 3 for number in range(301)]],
+    ids=["distinct", "every other one equal", "periodic"],
+)
+def test_a_list_that_has_shifted_changes_only_at_its_ends(items: list[JSON]) -> None:
+    assert diff(items[:-1], items[1:]) == [
+        StateChange("add", "/300", None, items[-1]),
+        StateChange("remove", "/0", items[0], None),
+    ]
+
+
+def test_an_item_that_has_shifted_and_changed_is_found_at_its_old_index() -> None:
+    before: JSON = [0, 1, 2, {"a": 1}, 4, 5]
+    assert [(each.op, each.path) for each in diff(before, [1, 2, {"a": 1, "b": 2}, 4, 5, 6])] == [
+        ("add", "/6"),
+        ("add", "/3/b"),
+        ("remove", "/0"),
+    ]
+
+
+def test_items_that_changed_in_place_are_compared_by_index() -> None:
+    assert [each.op for each in diff([0, 1, 0, 0, 1], [1, 1, 0, 0, 0])] == ["replace", "replace"]
+
+
+def test_the_operations_for_any_edit_of_a_list_give_the_second() -> None:
+    rng = random.Random(1)
+    for _ in range(300):
+        kinds = rng.choice([2, 5, 100])
+        before: list[JSON] = [rng.choice([[n], {"0": n}, n]) for n in rng.choices(range(kinds), k=rng.randrange(30))]
+        after = [[*item, 7] if isinstance(item, list) and rng.random() < 0.3 else item for item in before]
+        for _ in range(rng.randrange(6)):
+            at = rng.randint(0, len(after))
+            after[at : at + rng.randrange(3)] = rng.choices(range(kinds), k=rng.randrange(3))
+        changes = diff(before, after)
+        state: JSON = before
+        assert same(apply(changes, before), after)
+        for operation in operations(before, changes):
+            state = apply_operation(state, operation)
+        assert same(state, after)
+
+
+def test_a_long_list_in_another_order_is_compared_by_index() -> None:
+    before: list[JSON] = list(range(2000))
+    assert {each.op for each in diff(before, before[::-1])} == {"replace"}
