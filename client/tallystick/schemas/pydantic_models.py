@@ -9,12 +9,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Generic, Protocol, Self, TypeVar, cast, runtime_checkable
+from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast, runtime_checkable
 
-from tallystick._model.json import JSON, JSONLike, pointer
+from tallystick._model.binary import START_UTF8
+from tallystick._model.json import JSON, JSONLike, decode, encode, pointer
 from tallystick._model.log import Revision, Snapshot
 from tallystick.errors import Invalid, Reason
+from tallystick.history.diff import same
 
 
 class Model(Protocol):
@@ -87,7 +90,7 @@ def as_model(model: type[ModelT], state: JSON, version: int) -> ModelT:
         Invalid: `SCHEMA_VIOLATION`; the metadata have the path, the rule and the version.
     """
     try:
-        return model.model_validate(state)
+        return read_model(model, state)
     except ValueError as error:
         path, rule = _place(error)
         raise Invalid(
@@ -95,6 +98,35 @@ def as_model(model: type[ModelT], state: JSON, version: int) -> ModelT:
             reason=Reason.SCHEMA_VIOLATION,
             metadata={"path": path, "rule": rule, "version": str(version)},
         ) from error
+
+
+def read_model(model: type[ModelT], state: JSON) -> ModelT:
+    """Convert a state to a model, also to a strict one, which takes a time or a tuple only from JSON text.
+
+    Raises:
+        ValueError: the state does not fit.
+    """
+    try:
+        return model.model_validate(state)
+    except ValueError:
+        if not hasattr(model, "model_validate_json"):
+            raise
+    return cast("ModelT", _read_strict_model(model, state))
+
+
+def _read_strict_model(model: Any, state: JSON) -> object:
+    text = encode(state)
+    if START_UTF8 in text:  # it has bytes, which the text would turn into marked strings
+        return model.model_validate(state, strict=False)
+    try:
+        return model.model_validate_json(text)
+    except ValueError:
+        # Behind a validator with mode="before", a strict model refuses even the JSON that it has written.
+        with suppress(ValueError, Invalid):
+            lax = model.model_validate(state, strict=False)
+            if same(decode(encode(as_state(lax))), state):
+                return lax
+        raise
 
 
 @runtime_checkable

@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 from tallystick._model.json import JSON, decode, encode
 from tallystick.errors import Invalid
 from tallystick.history.diff import canonical, same
-from tallystick.schemas.pydantic_models import Model
+from tallystick.schemas.pydantic_models import Model, read_model
 
 COMPARED_PAIRS: Final = 20_000
 """Maximum number of pairs of changed list items that are compared to find out which belong together."""
@@ -44,13 +44,18 @@ def keep_unknown_fields(stored: JSON, saved: JSON, models: Iterable[type[Model]]
     return result if reads_same else saved
 
 
+def keep_unread_fields(stored: JSON, read: JSON, saved: JSON) -> JSON:
+    """Do the same for a type that is no model, such as a dataclass. `read` is what it took of the stored state."""
+    return _keep(stored, saved, [read]) if _lacks_fields(stored, read) else saved
+
+
 def _views(model: type[Model], state: JSON) -> list[JSON]:
     """Return what `model_dump` returns of a state, by names and by aliases; nothing if the state does not fit.
 
     Also nothing if the model has its own `model_dump` without these arguments, or one that does not return JSON.
     """
     try:
-        read = model.model_validate(state)
+        read = read_model(model, state)
         dump: _Dump | None = getattr(read, "model_dump", None)
         return [decode(encode(dump(mode="json", by_alias=by_alias))) for by_alias in (False, True)] if dump else []
     except (ValueError, TypeError, Invalid):
