@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-import inspect
 import logging
 import signal
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -29,6 +28,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self, TypeAlias, cast
 
 from tallystick._rpc.environment import Environment
+from tallystick._signatures import signature
 from tallystick._system import on_signals
 from tallystick.errors import Conflict, Invalid, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, Lease
@@ -357,7 +357,7 @@ def supervise(
 
 def _start(program: Program, agent: Agent, lease: Lease) -> Awaitable[None]:
     try:
-        inspect.signature(program).bind(agent, lease)
+        signature(program).bind(agent, lease)
     except TypeError:
         return cast("Callable[[Agent], Awaitable[None]]", program)(agent)
     except ValueError:  # a builtin without a signature

@@ -1,7 +1,8 @@
 """Convert the arguments and results of steps to JSON, and results back to their annotated types.
 
 - Equal values give the same JSON in every process: sets are sorted, since their order differs between processes.
-- Pydantic, if it is installed, converts what JSON does not have, such as models and times.
+- Pydantic, if it is installed, converts what JSON does not have, such as models and times. Dataclasses and the
+  other types of `from_json.py` do not need it.
 - A result that does not fit its annotation is returned as JSON: the step has happened, so it must not fail.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import inspect
+import logging
 import types
 import typing
 import warnings
@@ -20,17 +22,23 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import orjson
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps, encode
+from tallystick._model.json import JSON, MAX_DEPTH, PayloadRef, decode, dumps, encode
 from tallystick._model.secret import Secret
+from tallystick._signatures import annotation
 from tallystick.errors import Invalid, Reason
+from tallystick.history.diff import same
+from tallystick.runs.from_json import FromJson
+from tallystick.runs.round_trip import Difference, first_difference
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 
 _KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
-_JSON_TYPES: Final = frozenset({str, int, float, bool, None, type(None), dict, list, object, typing.Any})
+_JSON_TYPES: Final = (str, int, float, bool, None, type(None), dict, list, object, Any)
 """Annotations whose values JSON returns unchanged."""
+
+logger = logging.getLogger(__name__)
 
 
 def to_json(value: object) -> JSON:
@@ -65,8 +73,24 @@ class Types:
 
     def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
-        self._hints: dict[str, object] | None = None
-        self._adapters: dict[str, TypeAdapter[object] | None] = {}
+        self._shown = getattr(function, "__qualname__", "a step")
+        self._annotations: dict[str, object] = {}
+        self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
+        self._from_json = FromJson(self._other_class)
+        self._has_warned = False
+
+    def is_json(self, name: str) -> bool:
+        """Return whether values of the parameter `name`, or of "return", need no conversion."""
+        return _is_json_type(self._annotation(name))
+
+    def result_json(self, result: object) -> JSON:
+        """Do the same as `to_json` for a result of the function, and log once if it will not come back as it is."""
+        converted = to_json(result)
+        if not self._has_warned and (found := self._difference(result, converted)) is not None:
+            self._has_warned = True
+            # This is no `warnings.warn`, which a filter can turn into an error of a step that has happened.
+            logger.warning("step %s: %s", self._shown, found.advice(has_pydantic=_has_pydantic()))
+        return converted
 
     def convert(self, name: str, value: JSON) -> object:
         """Return the value of the parameter `name`, or of "return", as it is annotated."""
@@ -74,9 +98,8 @@ class Types:
             return self.validate(name, value)
         except ValueError as error:
             place = "the result" if name == "return" else f"the argument {name!r}"
-            shown = getattr(self._function, "__qualname__", "a step")
             warnings.warn(
-                f"{shown}: {place} does not fit its annotation ({type(error).__name__}), and is returned as JSON",
+                f"{self._shown}: {place} does not fit its annotation ({type(error).__name__}), and is returned as JSON",
                 RuntimeWarning,
                 stacklevel=2,
             )
@@ -84,51 +107,89 @@ class Types:
 
     def validate(self, name: str, value: JSON) -> object:
         """Do the same as `convert`, but raise `ValueError` if the value does not fit."""
-        if name not in self._adapters:
-            self._adapters[name] = _adapter(self._annotation(name))
-        adapter = self._adapters[name]
-        if adapter is None:
+        if self.is_json(name):
             return value
-        text = encode(value)
-        return adapter.validate_python(value, strict=False) if START_UTF8 in text else adapter.validate_json(text)
+        wanted = self._annotation(name)
+        adapter = self._adapter(wanted)
+        return self._from_json.convert(wanted, value) if adapter is None else _validate(adapter, value)
+
+    def _difference(self, result: object, converted: JSON) -> Difference | None:
+        if first_difference(result, converted) is None:  # it is JSON, and gets the type that its annotation asks for
+            return None
+        try:
+            return first_difference(result, self.validate("return", decode(encode(converted))))
+        except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the result is stored
+            return None
 
     def _annotation(self, name: str) -> object:
-        if self._hints is None:
-            try:
-                self._hints = typing.get_type_hints(self._function, include_extras=True)
-            except (NameError, TypeError, AttributeError):  # imported for type checkers only
-                self._hints = {}
-        return self._hints.get(name, object)
+        if name not in self._annotations:
+            self._annotations[name] = annotation(self._function, name)
+        return self._annotations[name]
+
+    def _adapter(self, wanted: object) -> TypeAdapter[object] | None:
+        if id(wanted) not in self._adapters:  # not every annotation can be hashed
+            self._adapters[id(wanted)] = wanted, _adapter(wanted)
+        return self._adapters[id(wanted)][1]
+
+    def _other_class(self, kind: type, value: JSON) -> object:
+        adapter = self._adapter(kind)
+        return value if adapter is None else _validate(adapter, value)
 
 
-def _adapter(annotation: object) -> TypeAdapter[object] | None:
-    """Return what converts JSON to a type; None for JSON types, and without Pydantic."""
-    if _is_json_type(annotation):
-        return None
+def _has_pydantic() -> bool:
     try:
-        from pydantic import TypeAdapter
-        from pydantic.errors import PydanticUserError
+        import pydantic  # noqa: F401 - only whether it can be imported
     except ImportError:
-        return None
-    try:
-        return TypeAdapter(cast("Any", annotation))
-    except PydanticUserError:  # a class that Pydantic does not know
-        return None
-
-
-def _is_json_type(annotation: object) -> bool:
-    """Return whether values of this type are the same after a conversion to JSON and back."""
-    if isinstance(annotation, types.UnionType) or typing.get_origin(annotation) is typing.Union:
-        return all(map(_is_json_type, typing.get_args(annotation)))
-    if typing.get_origin(annotation) is list:
-        return all(map(_is_json_type, typing.get_args(annotation)))
-    if typing.get_origin(annotation) is dict:
-        key, value = typing.get_args(annotation)
-        return key is str and _is_json_type(value)
-    try:
-        return annotation in _JSON_TYPES
-    except TypeError:  # not hashable
         return False
+    return True
+
+
+def _adapter(wanted: object) -> TypeAdapter[object] | None:
+    """Return what Pydantic converts JSON to a type with; None without Pydantic, or if it cannot do that."""
+    if not _has_pydantic() or _names_payload(wanted):
+        return None
+    from pydantic import PydanticUndefinedAnnotation, PydanticUserError, TypeAdapter, ValidationError
+
+    try:
+        adapter: TypeAdapter[object] = TypeAdapter(cast("Any", wanted))
+        if not getattr(adapter, "pydantic_complete", True):
+            with suppress(ValidationError):
+                adapter.validate_python(None)  # tries once more to resolve the fields, and raises if it cannot
+    except (PydanticUserError, PydanticUndefinedAnnotation):  # an unknown class, or a field with an undefined type
+        return None
+    return adapter
+
+
+def _names_payload(wanted: object) -> bool:
+    """Return whether a type has a `PayloadRef` in it, whose JSON has other names than its fields."""
+    return wanted is PayloadRef or any(map(_names_payload, typing.get_args(wanted)))
+
+
+def _validate(adapter: TypeAdapter[object], value: JSON) -> object:
+    text = encode(value)
+    if START_UTF8 in text:
+        return adapter.validate_python(value, strict=False)
+    try:
+        return adapter.validate_json(text)
+    except ValueError:
+        # Behind a validator with mode="before", a strict model refuses even the JSON that it has written.
+        with suppress(ValueError, Invalid):
+            lax = adapter.validate_python(value, strict=False)
+            if same(to_json(lax), value):
+                return lax
+        raise
+
+
+def _is_json_type(wanted: object) -> bool:
+    """Return whether values of this type are the same after a conversion to JSON and back."""
+    kind, args = typing.get_origin(wanted), typing.get_args(wanted)
+    if kind is types.UnionType or kind is typing.Union:
+        return all(_is_json_type(each) or (each is bytes and str in args) for each in args)
+    if kind is list:
+        return all(map(_is_json_type, args))
+    if kind is dict:
+        return not args or (args[0] in (str, Any) and _is_json_type(args[-1]))
+    return wanted in _JSON_TYPES or isinstance(wanted, typing.ForwardRef)  # the inner part of a recursive alias
 
 
 def _convert(value: object, depth: int) -> JSON:

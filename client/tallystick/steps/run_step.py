@@ -23,6 +23,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._rpc.background import Background
+from tallystick._signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.steps.change import StepChange, nodes_too_old
 from tallystick.steps.steps import BegunStep, Steps
@@ -239,12 +240,12 @@ def _prepare(name: str, effect: Effect, args: tuple[object, ...]) -> _Call:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise Invalid(f"the effect of step {name!r} is a generator function, which would not run; {_COLLECT}")
     try:
-        signature = inspect.signature(effect)
+        accepted = signature(effect)
     except (TypeError, ValueError):  # a builtin without a signature
         return _Call(effect, args, wants_key=False)
-    wants_key = _EFFECT_KEY in signature.parameters
+    wants_key = _EFFECT_KEY in accepted.parameters
     try:
-        signature.bind(*args, **({_EFFECT_KEY: ""} if wants_key else {}))
+        accepted.bind(*args, **({_EFFECT_KEY: ""} if wants_key else {}))
     except TypeError as error:
         raise Invalid(f"the effect of step {name!r} cannot be called with these arguments: {error}") from None
     return _Call(effect, args, wants_key)

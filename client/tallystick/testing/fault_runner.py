@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
+from tallystick._signatures import signature
 from tallystick.testing.fault import LEADER, Fault
 from tallystick.testing.local_cluster import LocalCluster
 
@@ -146,7 +147,7 @@ def check_plan(cluster: LocalCluster | SimCluster, plan: Sequence[Fault]) -> Non
         if not isinstance(fault, Fault):
             raise TypeError(f"a list of faults holds `Fault` values, not {type(fault).__name__}")
         try:
-            inspect.signature(getattr(cluster, fault.kind)).bind(*fault.args, **dict(fault.options))
+            signature(getattr(cluster, fault.kind)).bind(*fault.args, **dict(fault.options))
         except TypeError as error:
             raise TypeError(f"{fault!r}: {error}") from None
         known = (*cluster.node_ids, LEADER)

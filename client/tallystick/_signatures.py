@@ -1,0 +1,93 @@
+"""Read the signatures and annotations of functions that name types which exist only for type checkers."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import types
+import typing
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+_MISSING_NAMES: Final = 32
+"""Maximum number of undefined names in one annotation. With more, it counts as `Any`."""
+
+
+def signature(function: Callable[..., object]) -> inspect.Signature:
+    """Do the same as `inspect.signature`, which on Python 3.14 would raise `NameError` for an undefined annotation."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def annotation(function: Callable[..., object], name: str) -> object:
+    """Return the type of the parameter `name`, or of "return", whether or not the other annotations can be resolved.
+
+    A missing annotation is `Any`, and so is each undefined name in one.
+    """
+    try:
+        found = signature(function)
+        written = found.return_annotation if name == "return" else found.parameters[name].annotation
+    except (TypeError, ValueError, KeyError):
+        return Any
+    if written is inspect.Signature.empty:
+        return Any
+    inner = _defining(function)
+    return _resolved(written, getattr(inner, "__globals__", {}), _closure(inner))
+
+
+def field_annotations(kind: type) -> dict[str, object]:
+    """Return the types of the fields of a class, also the inherited ones. Each is resolved as by `annotation`."""
+    found: dict[str, object] = {}
+    for base in reversed(kind.__mro__):
+        module = getattr(sys.modules.get(base.__module__), "__dict__", {})
+        for name, written in _written_fields(base).items():
+            found[name] = _resolved(written, {**vars(base), **module}, {base.__name__: base})
+    return found
+
+
+def _written_fields(kind: type) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(kind)
+
+
+def _defining(function: Callable[..., object]) -> object:
+    """Return the function in whose source the annotations of a callable object are written."""
+    inner = inspect.unwrap(function)
+    while isinstance(inner, functools.partial):
+        inner = inspect.unwrap(inner.func)
+    return inner if inspect.isroutine(inner) else inspect.unwrap(type(inner).__call__)
+
+
+def _closure(function: object) -> dict[str, object]:
+    """Return the classes that a function uses from the functions around it."""
+    found: dict[str, object] = {}
+    names = getattr(getattr(function, "__code__", None), "co_freevars", ())
+    for name, cell in zip(names, getattr(function, "__closure__", None) or (), strict=False):
+        with suppress(ValueError):  # the variable has no value yet
+            if isinstance(cell.cell_contents, type):
+                found[name] = cell.cell_contents
+    return found
+
+
+def _resolved(written: object, module: dict[str, Any], local: dict[str, object]) -> object:
+    holder = types.SimpleNamespace(__annotations__={"value": written})
+    local = dict(local)
+    for _ in range(_MISSING_NAMES):
+        try:
+            return typing.get_type_hints(holder, module, local, include_extras=True)["value"]
+        except NameError as error:
+            if not error.name or error.name in local:
+                break
+            # Linters move `Sequence` and its like under TYPE_CHECKING, and `typing` has them all.
+            local[error.name] = getattr(typing, error.name, Any)
+        except Exception:  # noqa: BLE001 - an annotation is any expression
+            break
+    return Any
