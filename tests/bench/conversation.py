@@ -41,7 +41,7 @@ async def on_disk(bench: Bench) -> list[Reading]:
         own_bytes = await _converse(folder, bench.plan.turns, write)
         note = f"{bench.plan.turns:,} turns, {own_bytes / 1e6:.1f} MB"
         told = key if bench.plan.turns >= _TARGET_TURNS else "conversation_short_ratio"
-        readings.append(Reading(told, _taken_bytes(folder / "a") / own_bytes, note=note))
+        readings.append(Reading(told, taken_bytes(folder / "a") / own_bytes, note=note))
     return readings
 
 
@@ -94,5 +94,6 @@ async def _turns(count: int) -> AsyncIterator[tuple[int, list[JSON]]]:
         )
 
 
-def _taken_bytes(folder: Path) -> int:
+def taken_bytes(folder: Path) -> int:
+    """What the files of a folder take on disk."""
     return sum(path.stat().st_blocks * _BLOCK_BYTES for path in folder.rglob("*") if path.is_file())

@@ -76,7 +76,7 @@ class LargeResults:
                 metadata={"limit": str(RESULT_BYTES)},
             )
         ref = await self._payloads.put(text, timeout_s=timeout_s)
-        return encode({_RESULT: ref, _NAMES: list(_find_payloads(decode(text)))})
+        return encode({_RESULT: ref, _NAMES: list(find_payloads(decode(text)))})
 
     async def load(self, text: bytes, timeout_s: float | None) -> bytes:
         """Return the complete result, as JSON text, for the text in the log.
@@ -88,7 +88,7 @@ class LargeResults:
         return text if ref is None else await self._payloads.get(ref, timeout_s=timeout_s)
 
 
-def _find_payloads(value: JSON) -> Iterator[PayloadRef]:
+def find_payloads(value: JSON) -> Iterator[PayloadRef]:
     """Yield each payload that a value refers to once."""
     found: dict[str, PayloadRef] = {}
     left = [value]

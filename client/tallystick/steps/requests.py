@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
+from tallystick._model import convert
 from tallystick._model.log import MAIN
 from tallystick._rpc.calls import Answer, Calls, Method
 from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.steps.kept_state import KeptState
 from tallystick.v1 import common_pb2, step_pb2
 
 
@@ -37,6 +39,7 @@ class StepRequests:
         self.calls = calls
         self.ref = ref
         self.actor = actor
+        self.kept_state = KeptState()
         self._fence = fence
 
     async def write(
@@ -67,8 +70,14 @@ class StepRequests:
             sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
             return sending if begins else self.calls.background.complete(sending, self.ref.agent)
 
+        kept_seq = self.kept_state.seq
         answer = await self._fence.send(request, send)
         seq = _written_seq(answer)
+        if isinstance(answer, step_pb2.BeginStepResponse) and answer.granted:  # also if the first answer was lost
+            self.kept_state.saw_begin(answer.step.begun_seq, kept_seq)
+        elif seq:
+            changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else ()
+            self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
         if seq:
             observing.record_carried(*log, news)
             observing.record_write(*log, seq, seq, b"")

@@ -76,6 +76,7 @@ class Steps:
         payloads = Payloads(writer.calls, namespace=writer.ref.namespace, actor=writer.actor, consistency=consistency)
         self.results = LargeResults(payloads, writer.calls.guard)
         self.changes = ChangeWriter(writer, self.results, migrate)
+        self.kept_state = writer.kept_state
         self.failures: dict[str, Exception] = {}
         """Exceptions that `Agent.step` raised for failed steps, by step, at most `FAILURES`."""
         self.completions = 0
@@ -259,6 +260,7 @@ class Steps:
     def forget(self) -> None:
         """Discard the loaded results, for example after the agent was deleted."""
         self._loaded = {}
+        self.kept_state.forget()
 
     async def _load_result(self, step: Step, timeout_s: float | None) -> Step:
         text = await self.results.load(step.result_json, timeout_s)

@@ -12,7 +12,7 @@ import pytest
 import tallystick
 from tallystick import Agent, Client, StaleOwner, StepStatus, ops, supervise
 from tallystick.runs import calls
-from tallystick.runs.log import CALL
+from tallystick.runs.arguments import CALL
 from tallystick.steps.run_step import NOT_BEGUN
 from tallystick.testing import SimCluster
 
