@@ -18,8 +18,8 @@ from tallystick.v1 import state_pb2
 BATCH_ENTRIES: Final = 256
 """Maximum number of entries in one append."""
 
-_BATCH_MUTATIONS: Final = 1000  # limit of a node for one append
-_BATCH_BYTES: Final = 1024 * 1024
+BATCH_MUTATIONS: Final = 1000  # limit of a node for one append
+BATCH_BYTES: Final = 1024 * 1024
 
 
 def last_attempt(queued: Iterable[Entry]) -> list[Entry]:
@@ -50,7 +50,7 @@ def next_batch(queued: Iterable[Entry], most: int) -> list[Entry]:
     for entry in queued:
         mutations += len(entry.mutations)
         size_bytes += entry.size_bytes
-        is_full = len(batch) >= most or mutations > _BATCH_MUTATIONS or size_bytes > _BATCH_BYTES
+        is_full = len(batch) >= most or mutations > BATCH_MUTATIONS or size_bytes > BATCH_BYTES
         if batch and (is_full or entry.attempt):
             break
         batch.append(entry)

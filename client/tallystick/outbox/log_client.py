@@ -161,6 +161,16 @@ class LogClient:
                 return None
         return LogChanges(seq, revision, found, changes_state=changes_state) if revision is not None else None
 
+    async def seqs_of(self, ids: Container[bytes], after_seq: int, timeout_s: float | None) -> dict[bytes, int]:
+        """Return the seqs of the mutations with these ids, as far as the log has them after a seq."""
+        try:
+            async with aclosing(self._log(after_seq, timeout_s)) as log:
+                return {each.mutation.id: each.seq async for each in log if each.mutation.id in ids}
+        except NotFound:  # the agent was deleted with its log
+            return {}
+        except Compacted:  # seq 0 stands for the oldest mutation that retention has kept
+            return await self.seqs_of(ids, 0, timeout_s) if after_seq else {}
+
     async def is_own(self, changes: LogChanges, timeout_s: float | None) -> bool:
         """Return whether these mutations were written under the lease that this program holds now."""
         epoch = self._epoch()

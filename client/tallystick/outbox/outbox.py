@@ -28,7 +28,7 @@ from tallystick.history.merge import MergeResolver
 from tallystick.outbox.batches import last_attempt
 from tallystick.outbox.entries import Entry, ReconcileReport, Written, report_bytes, report_from
 from tallystick.outbox.log_client import LogClient
-from tallystick.outbox.reconciler import OnInterference, Reconciler
+from tallystick.outbox.reconciler import BRANCH, OnInterference, Reconciler
 from tallystick.outbox.storage import OutboxStorage
 from tallystick.outbox.stored_entries import StoredEntries
 
@@ -37,7 +37,6 @@ T = TypeVar("T")
 DEFAULT_PATIENCE_S: Final = 2.0
 """How long an append waits for a majority before the agent goes offline."""
 
-_BRANCH: Final = "branch:"
 _REBASE: Final = "rebase"
 
 _OUT_OF_REACH: Final = (Unavailable, Undecided)
@@ -369,17 +368,19 @@ class Outbox:
     async def _reconcile_entries(self, reconciler: Reconciler, why: Refused, how: OnInterference) -> None:
         await reconciler.write_outcomes()
         settling = await self._entries.run(self._entries.file.settling)
-        if settling == _REBASE:
-            await reconciler.record_committed()
+        # The file may be from a copy. An append that was refused for its lease says nothing about what the log has.
+        if self._entries.may_be_restored:
+            await reconciler.record_branched(self._entries.branch_prefix)
+        await reconciler.record_committed()
         if not self._entries.round.queued:
             return
         if not settling and how != "refuse":
             name = self._entries.round.branch or f"{self._entries.branch_prefix}{self._entries.round.seq}"
-            settling = _BRANCH + name if how == "branch" else _REBASE
+            settling = BRANCH + name if how == "branch" else _REBASE
             await self._entries.run(lambda: self._entries.file.store_reconciliation(settling))
         try:
-            if settling.startswith(_BRANCH):
-                await reconciler.branch(settling.removeprefix(_BRANCH))
+            if settling.startswith(BRANCH):
+                await reconciler.branch(settling.removeprefix(BRANCH), self._entries.branch_prefix)
             elif settling == _REBASE:
                 await reconciler.rebase(_resolver(how))
             else:
@@ -389,7 +390,7 @@ class Outbox:
 
     async def _end_round(self, reconciler: Reconciler, timeout_s: float | None) -> ReconcileReport:
         head = await self._line.head(timeout_s)
-        branch = next((each.branch for each in reconciler.settled if each.branch), "")
+        branch = next((each.branch for each in reversed(reconciler.settled) if each.branch), "")
         report = ReconcileReport(reconciler.settled, branch, reconciler.left_seq, head.seq)
         await run_uncancelled(self._finish_reconciliation(head, report))
         return report

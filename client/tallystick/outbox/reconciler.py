@@ -9,8 +9,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import count
 from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from tallystick._model.json import JSON, decode, encode
@@ -28,11 +30,18 @@ from tallystick.errors import (
     Unavailable,
 )
 from tallystick.history.diff import diff, same
+from tallystick.history.diff_operations import cost_bytes, noop_operation, operations
 from tallystick.history.diff_operations import mutations as as_mutations
-from tallystick.history.diff_operations import noop_operation, operations
 from tallystick.history.merge import MergeConflict, MergeResolver, Resolving, merge
 from tallystick.outbox.apply_operations import apply
-from tallystick.outbox.batches import BATCH_ENTRIES, committed_entries, last_attempt, next_batch
+from tallystick.outbox.batches import (
+    BATCH_BYTES,
+    BATCH_ENTRIES,
+    BATCH_MUTATIONS,
+    committed_entries,
+    last_attempt,
+    next_batch,
+)
 from tallystick.outbox.entries import Base, Entry, Fate, Settled
 from tallystick.outbox.entry_outcomes import Round
 from tallystick.outbox.log_client import LogClient
@@ -42,6 +51,9 @@ T = TypeVar("T")
 
 ATTEMPTS: Final = 8
 """Maximum number of attempts to rebase an entry while other clients append. Then it is refused."""
+
+BRANCH: Final = "branch:"
+"""In the file, this and a name say to which branch a reconciliation appends."""
 
 OnInterference: TypeAlias = "Literal['branch', 'refuse', 'rebase'] | MergeResolver"
 """What to do with entries that no longer fit, since other clients wrote to the log.
@@ -124,19 +136,28 @@ class Reconciler:
             return Conflict(f"the entries before these are on the branch {self._round.branch}: call reconcile")
         return await self._append_queued(self._line, self._round.seq, Fate.APPENDED, is_over)
 
-    async def branch(self, name: str) -> None:
-        """Append the queued entries to a new branch, forked where they were made."""
-        seq = max((entry.seq for entry in self._round.entries if entry.branch == name), default=0)
-        if seq:
-            line = self._line.on_branch(name)
-        else:
-            seq = self._round.seq
+    async def branch(self, name: str, prefix: str) -> None:
+        """Append the queued entries to a new branch, forked where they were made.
+
+        If the branch has other entries by now, as from an earlier reconciliation at the same seq, another one is made.
+
+        Args:
+            prefix: how the names of this outbox's branches begin.
+        """
+        for _ in range(ATTEMPTS):
             try:
-                line = await self._line.fork(name, seq, self._timeout_s)
+                line, seq = await self._open_branch(name, prefix)
             except (NotFound, Compacted) as gone:  # the log has no point to fork from any more
-                await self.refuse(gone)
+                refused: Refused | None = gone
+                break
+            refused = await self._append_queued(line, seq, Fate.BRANCHED, lambda: False)
+            if refused is None:
                 return
-        await self._append_queued(line, seq, Fate.BRANCHED, lambda: False)
+            taken = {each.name for each in await self._line.branches(prefix, 0, self._timeout_s)}
+            name = next(new for number in count(2) if (new := f"{prefix}{self._round.seq}-{number}") not in taken)
+            await self._run(partial(self._file.store_reconciliation, BRANCH + name))
+        if refused is not None:
+            await self.refuse(refused)
 
     async def rebase(self, resolve: MergeResolver | None) -> None:
         """Apply the changes of each queued entry to the current state."""
@@ -153,15 +174,19 @@ class Reconciler:
         resolving = Resolving(resolve)
         state: JSON = decode(self._round.base.state_json)
         head: Head | None = Head(found.seq, found.state, found.given_version)
-        for entry in list(self._round.entries):
+        singly_until = 0  # after a batch was refused, its entries go one by one
+        for number in [each.number for each in self._round.entries]:
+            entry = self._round.get(number)
             try:
                 after = apply(state, entry.mutations)
             except Refused as misfit:  # it depends on a refused entry
                 await self._refuse([entry], misfit)
                 continue
-            if entry.fate is Fate.QUEUED:
+            if entry.fate is Fate.QUEUED and number > singly_until:
+                head, singly_until = await self._rebase_together(state, resolve, head)
+            if (entry := self._round.get(number)).fate is Fate.QUEUED:
                 head = await self._rebase(entry, state, after, resolving, head)
-            if self._round.get(entry.number).fate is not Fate.REFUSED:
+            if self._round.get(number).fate is not Fate.REFUSED:
                 state = after
 
     async def refuse(self, why: Refused) -> None:
@@ -171,9 +196,8 @@ class Reconciler:
     async def record_committed(self) -> None:
         """Record entries that are in the log already, since the file was restored from a copy."""
         ids = self._queued_by_id()
-        changes = await self._line.changes_since(self._round.seq, ids.keys(), self._timeout_s)
-        if changes is not None and changes.found:
-            found = [(ids[id_], at) for id_, at in changes.found.items()]
+        if ids and (seqs := await self._line.seqs_of(ids.keys(), self._round.seq, self._timeout_s)):
+            found = [(ids[id_], at) for id_, at in seqs.items()]
             await self._record_found(self._line, self._round.seq, Fate.APPENDED, found)
 
     async def record_branched(self, prefix: str) -> None:
@@ -185,9 +209,8 @@ class Reconciler:
         for branch in await self._line.branches(prefix, self._round.seq, self._timeout_s):
             ids = self._queued_by_id()
             line = self._line.on_branch(branch.name)
-            changes = await line.changes_since(branch.fork_seq, ids.keys(), self._timeout_s)
-            if changes is not None and changes.found:
-                found = [(ids[id_], at + len(ids[id_].mutations) - 1) for id_, at in changes.found.items()]
+            if seqs := await line.seqs_of(ids.keys(), branch.fork_seq, self._timeout_s):
+                found = [(ids[id_], at + len(ids[id_].mutations) - 1) for id_, at in seqs.items()]
                 await self._store_entries(
                     [done for each, seq in found for done in committed_entries([each], seq, Fate.BRANCHED, branch.name)]
                 )
@@ -204,6 +227,19 @@ class Reconciler:
         if unwritten:
             await self._store_entries([self._round.get(number) for number in unwritten])
             unwritten.clear()
+
+    async def _open_branch(self, name: str, prefix: str) -> tuple[LogClient, int]:
+        """Return the branch for the queued entries, and its last seq before them. It continues the earlier entries."""
+        branched = [entry for entry in self._round.entries if entry.fate is Fate.BRANCHED]
+        if not branched:
+            return await self._line.fork(name, self._round.seq, self._timeout_s), self._round.seq
+        parent, seq = self._line.on_branch(branched[-1].branch), branched[-1].seq
+        if name == branched[-1].branch:
+            return parent, seq
+        for each in await self._line.branches(prefix, 0, self._timeout_s):
+            if each.name == name and (each.parent, each.fork_seq) != (branched[-1].branch, seq):
+                return parent, seq  # the file is from a copy, and its entries had gone on to another branch
+        return await parent.fork(name, seq, self._timeout_s), seq
 
     async def _append_queued(
         self, line: LogClient, seq: int, fate: Fate, is_over: Callable[[], bool]
@@ -231,7 +267,7 @@ class Reconciler:
                 moved_seq = await self._find_end(line, seq, fate)
             if moved_seq:
                 seq = moved_seq
-            elif fate is Fate.APPENDED and _is_interference(refused):
+            elif _is_interference(refused) if fate is Fate.APPENDED else refused.reason is Reason.SEQ_CONFLICT:
                 return refused
             elif len(batch) == 1 or isinstance(refused, Compacted):
                 await self._refuse(batch, refused)
@@ -297,15 +333,37 @@ class Reconciler:
         await run_uncancelled(move())
         self.has_new_base = True
 
+    async def _rebase_together(
+        self, before: JSON, resolve: MergeResolver | None, head: Head | None
+    ) -> tuple[Head | None, int]:
+        """Rebase the first queued entries in one append, if they allow it.
+
+        Returns:
+            The new head, or None if it is unknown; and the number of the last entry that was tried, or 0.
+        """
+        batch, made, value = last_attempt(self._round.queued), list[Mutation](), before
+        if not batch:
+            head = head or await self._head()
+            batch, made, value = _rebased_batch(self._round.queued, before, head, resolve)
+        if len(batch) <= 1:
+            return head, 0
+        refused = await self._append(batch, self._line, head.seq if head else 0, Fate.REBASED, made)
+        if isinstance(refused, Compacted):  # they may be in the log
+            await self._refuse(batch, refused)
+        last = self._round.get(batch[-1].number)
+        return Head(last.seq, value, head.version) if head and made and refused is None else None, last.number
+
+    async def _head(self) -> Head:
+        found = await self._line.head(self._timeout_s)
+        return Head(found.seq, found.state, found.given_version)
+
     async def _rebase(
         self, entry: Entry, before: JSON, after: JSON, resolving: Resolving, head: Head | None
     ) -> Head | None:
         """Append one entry, changed to fit the head, read if it is None. Return the new head, or None if unknown."""
         refused: Refused | None = None
         for _ in range(ATTEMPTS):
-            if head is None:
-                found = await self._line.head(self._timeout_s)
-                head = Head(found.seq, found.state, found.given_version)
+            head = head or await self._head()
             made: list[Mutation] = []
             value = head.state
             if not entry.attempt:  # a sent attempt is completed first, without changes
@@ -382,6 +440,34 @@ class Reconciler:
                 self._round.put(entry)
 
         await run_uncancelled(keep())
+
+
+def _rebased_batch(
+    queued: Iterable[Entry], before: JSON, head: Head, resolve: MergeResolver | None
+) -> tuple[list[Entry], list[Mutation], JSON]:
+    """Return the first entries that can be rebased in one append, their new mutations, and the state after them.
+
+    The batch ends before an entry with a conflict that no fixed rule resolves, and before one whose number of mutations
+    would change, since `batches.py` finds the entries of an attempt by those numbers.
+    """
+    batch, mutations, size_bytes = list[Entry](), list[Mutation](), 0
+    for entry in queued:
+        if len(batch) == BATCH_ENTRIES or entry.attempt or (batch and entry.number != batch[-1].number + 1):
+            break
+        try:
+            after = apply(before, entry.mutations)
+            merged = merge(before, head.state, after, resolve=None if callable(resolve) else resolve)
+            made = [] if merged.conflicts else rebase_mutations(entry.mutations, head, merged.value)
+        except Refused:
+            break
+        size_bytes += sum(cost_bytes(each.operations) + len(each.payload_json) for each in made)
+        is_full = len(mutations) + len(made) > BATCH_MUTATIONS or size_bytes > BATCH_BYTES
+        if is_full or len(made) != len(entry.mutations) or not made[0].id:
+            break
+        batch.append(entry)
+        mutations += made
+        before, head = after, head._replace(state=merged.value)
+    return batch, mutations, head.state
 
 
 def rebase_mutations(made: Sequence[Mutation], head: Head, after: JSON) -> list[Mutation]:

@@ -70,6 +70,9 @@ class Log(LogClient):
     async def changes_since(self, after_seq: int, ids: Container[bytes], timeout_s: float | None) -> None:
         return None
 
+    async def seqs_of(self, ids: Container[bytes], after_seq: int, timeout_s: float | None) -> dict[bytes, int]:
+        return {}
+
     async def branches(self, prefix: str, from_seq: int, timeout_s: float | None) -> Sequence[BranchInfo]:
         if self.down:
             raise Unavailable("down")
