@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from tests.seeds.nemesis import CONTEXT_KINDS, KINDS, MEMBER_KINDS
-from tests.seeds.runs import MAX_SHOWN, run_all, show
+from tests.seeds.runs import MAX_SHOWN, SHRINK_S, run_all, show
 from tests.seeds.script import load_script
 from tests.seeds.seed import SECONDS, Plan
 
@@ -30,6 +30,7 @@ from tests.seeds.seed import SECONDS, Plan
 @click.option("--access", is_flag=True, help="The access rules change in each seed, not in each fifth alone.")
 @click.option("--erasures", is_flag=True, help="Agents are erased in each seed, not in each seventh alone.")
 @click.option("--basic", is_flag=True, help="Clients only read and write agents, which takes a quarter of the time.")
+@click.option("--shrink-seconds", default=SHRINK_S, show_default=True, help="Time limit for shrinking each failure.")
 @click.option("--no-shrink", is_flag=True, help="Show failures as they are.")
 def main(
     seeds: str,
@@ -44,6 +45,7 @@ def main(
     access: bool,
     erasures: bool,
     basic: bool,
+    shrink_seconds: float,
     no_shrink: bool,
 ) -> None:
     """Run seeds of the simulation and check all guarantees; exit with 1 if one is violated."""
@@ -57,7 +59,7 @@ def main(
     steps = load_script(script) if script is not None else None
     failures = run_all(plans, steps, jobs)
     for plan, failure in failures[:MAX_SHOWN]:
-        show(plan, failure, steps, shrinks=not no_shrink)
+        show(plan, failure, steps, shrink_s=0 if no_shrink else shrink_seconds)
     if failures:
         sys.exit(1)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import multiprocessing
 import tempfile
@@ -20,6 +21,8 @@ from tests.seeds.seed import Plan, SeedFailed, SeedPassed, run_seed
 MAX_SHOWN: Final = 5
 """Maximum number of failures that are shortened and shown."""
 SHRINK_RUNS: Final = 100
+SHRINK_S: Final = 180.0
+"""Default time after which shrinking one failure begins no further run."""
 
 
 def run_all(plans: Sequence[Plan], steps: Sequence[Step] | None, jobs: int) -> list[tuple[Plan, SeedFailed]]:
@@ -64,11 +67,11 @@ def _run(task: tuple[Plan, Sequence[Step] | None]) -> tuple[Plan, SeedPassed | S
     return plan, run_seed(plan, steps)
 
 
-def show(plan: Plan, failure: SeedFailed, steps: Sequence[Step] | None, *, shrinks: bool) -> None:
+def show(plan: Plan, failure: SeedFailed, steps: Sequence[Step] | None, *, shrink_s: float) -> None:
     click.echo(f"\nseed {plan.seed}, {plan.nodes} nodes: {failure.text}")
     script = plan.script() if steps is None else list(steps)
-    if shrinks:
-        script = shrink(script, fails_alike(plan, failure), max_runs=SHRINK_RUNS)
+    if shrink_s > 0:
+        script = shrunk(script, fails_alike(plan, failure), shrink_s)
     click.echo(f"the shortest script found that still fails so ({failure.kind}), of {len(script)} lines:")
     for step in script:
         click.echo(f"    {step}")
@@ -76,6 +79,31 @@ def show(plan: Plan, failure: SeedFailed, steps: Sequence[Step] | None, *, shrin
     path.write_text("".join(f"{step}\n" for step in script), encoding="utf-8")
     click.echo(f"replay it with: {replay_command(plan)} --script {path}")
     click.echo(f"replay the seed with: {replay_command(plan)}")
+
+
+def shrunk(
+    script: Sequence[Step],
+    fails: Callable[[Sequence[Step]], bool],
+    limit_s: float,
+    clock: Callable[[], float] = time.monotonic,
+) -> list[Step]:
+    """Shrink a script within a time, and print a line for each run."""
+    began_s, runs = clock(), itertools.count(1)
+    click.echo(f"shrinking {len(script)} lines, in at most {SHRINK_RUNS} runs and {limit_s:g} s (--shrink-seconds)")
+
+    def reported(fewer: Sequence[Step]) -> bool:
+        has_failed = fails(fewer)
+        outcome = "still fails" if has_failed else "doesn't fail in this way"
+        click.echo(f"  run {next(runs)}, after {clock() - began_s:.0f} s: with {len(fewer)} lines it {outcome}")
+        return has_failed
+
+    def is_over() -> bool:
+        return clock() - began_s >= limit_s
+
+    shortest = shrink(script, reported, max_runs=SHRINK_RUNS, is_over=is_over)
+    if is_over():
+        click.echo("The time is over. To shrink it further, run the command below that has --script.")
+    return shortest
 
 
 def fails_alike(plan: Plan, failure: SeedFailed) -> Callable[[Sequence[Step]], bool]:

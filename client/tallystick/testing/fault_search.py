@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
+import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -24,6 +26,10 @@ WITHIN_S: Final = 600.0
 """Default limit of one run, in virtual seconds."""
 SHRINK_RUNS: Final = 100
 """Default number of runs that shrinking may take."""
+SHRINK_S: Final = 300.0
+"""Default time after which shrinking begins no further run, in real seconds."""
+PROGRESS_S: Final = 10.0
+"""Time between two lines about the progress of shrinking."""
 
 _LIBRARIES: Final = ("tallystick", "tallystick_node", "asyncio", "contextlib", "_pytest")
 _MESSAGE_CHARS: Final = 500
@@ -77,6 +83,7 @@ def find(
     cluster: Callable[..., SimCluster] = SimCluster,
     within_s: float = WITHIN_S,
     shrink_runs: int = SHRINK_RUNS,
+    shrink_s: float = SHRINK_S,
 ) -> None:
     """Run a scenario on a new simulated cluster for each seed, and shrink the faults of the first one that fails.
 
@@ -98,6 +105,8 @@ def find(
         cluster: called with `seed=` for each run, such as `functools.partial(SimCluster, nodes=5)`.
         within_s: a run that takes more virtual time fails with `TimeoutError`.
         shrink_runs: maximum number of runs for shrinking; three more confirm the failure.
+        shrink_s: real time after which shrinking ends with the fewest faults found so far. Every 10 s it prints its
+            progress to standard error.
 
     Raises:
         FailureFound: a seed failed.
@@ -110,7 +119,7 @@ def find(
             error = runs.error(trial)
         _check_blocks(trial, least=1 if error is None else 0)
         if error is not None:
-            found, cause = _shrunk(runs, trial, error, shrink_runs)
+            found, cause = _shrunk(runs, trial, error, _Shrinking(seed, shrink_runs, shrink_s))
             raise found from cause
         has_faults = has_faults or bool(trial.blocks[0].begun)
     if not has_faults:
@@ -152,6 +161,28 @@ class _Runs:
         return error is not None and kind_of(error) == kind
 
 
+class _Shrinking:
+    """The limits of shrinking, and its progress. That is printed, since logging is off meanwhile."""
+
+    def __init__(self, seed: int, max_runs: int, limit_s: float) -> None:
+        self._seed, self._max_runs, self._limit_s = seed, max_runs, limit_s
+        self._runs = 0
+        self._began_s = self._said_s = time.monotonic()
+
+    def is_over(self) -> bool:
+        return self._runs >= self._max_runs or time.monotonic() - self._began_s >= self._limit_s
+
+    def saw_run(self, fewest: int) -> None:
+        self._runs += 1
+        now_s = time.monotonic()
+        if now_s - self._said_s >= PROGRESS_S:
+            self._said_s = now_s
+            sys.stderr.write(
+                f"shrinking seed {self._seed}: it fails with {fewest} faults, after {self._runs} of {self._max_runs}"
+                f" runs and {now_s - self._began_s:.0f} of {self._limit_s:g} s\n"
+            )
+
+
 def is_failure(error: BaseException) -> bool:
     """Whether an error fails a scenario, rather than ending the test, as an interrupt or a skip does."""
     if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`, but also of pytest-timeout
@@ -171,7 +202,7 @@ def kind_of(error: BaseException) -> tuple[str, str]:
     return type(error).__name__, lines[-1] if lines else ""
 
 
-def _shrunk(runs: _Runs, trial: Trial, error: BaseException, max_runs: int) -> tuple[FailureFound, BaseException]:
+def _shrunk(runs: _Runs, trial: Trial, error: BaseException, limits: _Shrinking) -> tuple[FailureFound, BaseException]:
     """Return the report of a failed trial, and the error of its shortest version."""
     kind = kind_of(error)
     plan, begun = (
@@ -180,7 +211,7 @@ def _shrunk(runs: _Runs, trial: Trial, error: BaseException, max_runs: int) -> t
     # A fault that was skipped, or came too late, can still have shifted the run.
     first = next((each for each in (begun, plan) if runs.fails(each, kind)), None)
     if first is not None:
-        fewest = _fewest(first, lambda fewer: runs.fails(fewer, kind), max_runs)
+        fewest = _fewest(first, lambda fewer: runs.fails(fewer, kind), limits)
         last = runs.error(Trial(fewest))
         if last is not None and kind_of(last) == kind:
             count = f"{len(fewest)} of its {len(first)} faults" if fewest else "no fault at all"
@@ -193,22 +224,24 @@ def _shrunk(runs: _Runs, trial: Trial, error: BaseException, max_runs: int) -> t
     return FailureFound(message, runs.seed, begun), error
 
 
-def _fewest(plan: Sequence[Fault], fails: Callable[[Sequence[Fault]], bool], max_runs: int) -> list[Fault]:
+def _fewest(plan: Sequence[Fault], fails: Callable[[Sequence[Fault]], bool], limits: _Shrinking) -> list[Fault]:
     """Remove faults. Early ones may only delay the agent until a later one hits it, so try that one in their place."""
-    runs_left = max_runs
+    fewest = len(plan)
 
     def counted(fewer: Sequence[Fault]) -> bool:
-        nonlocal runs_left
-        runs_left -= 1
-        return fails(fewer)
+        nonlocal fewest
+        has_failed = fails(fewer)
+        fewest = len(fewer) if has_failed else fewest
+        limits.saw_run(fewest)
+        return has_failed
 
     while True:
-        plan = shrink(plan, counted, max_runs=runs_left)
+        plan = shrink(plan, counted, max_runs=sys.maxsize, is_over=limits.is_over)
         moved = (
             in_order(plan[first:], earlier_s=plan[first].at_s - fault.at_s)
             for first in range(len(plan) - 1, 0, -1)
             for fault in plan[:first]
-            if runs_left > 0 and fault.at_s < plan[first].at_s
+            if not limits.is_over() and fault.at_s < plan[first].at_s
         )
         shorter = next(filter(counted, moved), None)
         if shorter is None:

@@ -8,10 +8,19 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def shrink(items: Sequence[T], fails: Callable[[Sequence[T]], bool], *, max_runs: int = 100) -> list[T]:
+def shrink(
+    items: Sequence[T],
+    fails: Callable[[Sequence[T]], bool],
+    *,
+    max_runs: int = 100,
+    is_over: Callable[[], bool] = lambda: False,
+) -> list[T]:
     """Return the items without those that are not needed for `fails` to be true. It must be true for all `items`.
 
-    If the limit of runs is not reached, the result is 1-minimal: removing any single item makes `fails` false.
+    If no limit is reached, the result is 1-minimal: removing any single item makes `fails` false.
+
+    Args:
+        is_over: asked before each run. If it returns True, the shortest version so far is returned.
     """
     kept = list(items)
     runs = 0
@@ -19,6 +28,8 @@ def shrink(items: Sequence[T], fails: Callable[[Sequence[T]], bool], *, max_runs
     while kept and runs < max_runs:
         size = max(1, len(kept) // parts)
         for start in range(0, len(kept), size):
+            if is_over():
+                return kept
             without = kept[:start] + kept[start + size :]
             runs += 1
             if fails(without):

@@ -145,6 +145,14 @@ def test_shrinking_has_a_limit_and_only_the_last_run_logs():
     assert logs == [False] * 4 + [True]
 
 
+def test_shrinking_has_a_time_limit_and_prints_its_progress(monkeypatch, capsys):
+    monkeypatch.setattr("tallystick.testing.fault_search.PROGRESS_S", 0)
+    assert len(found_in(has_two_bugs, 1, cluster=ONE_NODE, shrink_runs=2).faults) == 8
+    assert "shrinking seed 0: it fails with 8 faults, after 2 of 2 runs" in capsys.readouterr().err
+    assert len(found_in(has_two_bugs, 1, cluster=ONE_NODE, shrink_s=0).faults) == 8
+    assert not capsys.readouterr().err
+
+
 async def fails_by_pytest(cluster):
     async with faults(cluster):
         await cluster.sleep(1)

@@ -9,6 +9,7 @@ import pytest
 
 from tallystick.testing.shrink import shrink
 from tests.seeds.nemesis import KINDS, Nemesis
+from tests.seeds.runs import shrunk
 from tests.seeds.script import Step, load_script
 
 
@@ -22,6 +23,20 @@ def test_it_finds_the_few_that_matter() -> None:
 
     assert shrink(range(100), fails) == [3, 57, 58]
     assert runs <= 100
+
+
+def test_shrinking_a_script_shows_its_progress_and_ends_in_time(capsys: pytest.CaptureFixture[str]) -> None:
+    script, tried = [Step(1.0, "heal")] * 8, list[int]()
+
+    def fails(fewer: Sequence[Step]) -> bool:
+        tried.append(len(fewer))
+        return True
+
+    assert len(shrunk(script, fails, 60, clock=lambda: 40.0 * len(tried))) == 2
+    assert tried == [4, 2]
+    said = capsys.readouterr().out
+    assert "run 2, after 80 s: with 2 lines it still fails" in said
+    assert "The time is over" in said
 
 
 def test_what_fails_without_any_item_is_left_with_none() -> None:
