@@ -1,7 +1,7 @@
 """Find the items that two lists have in common although their indexes differ, with the algorithm of Myers.
 
-Items that only one list has are set aside first. So a window that drops old items and gains new ones takes linear time,
-however far it has moved.
+Items that only one list has are left out of the search. So a window that drops old items and gains new ones takes
+linear time, however far it has moved.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Before each attempt, an event of the kind `tallystick.call` gets the step's name and one of these members:
 
     arguments     the arguments themselves
-    stored        a reference to a payload with them, as for a large result
+    stored        a reference to a payload with them, if they are too large for an event
     difference    how their JSON text differs from that of the previous call of the same function, which is the event at
                   the seq `base`. `first` is the seq of the complete copy with which these differences begin.
 
@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from tallystick._model.digests import DIGEST_CHARS
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, decode, encode
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
+from tallystick.history.diff_operations import MUTATION_BYTES
 from tallystick.runs.names import ONCE
 from tallystick.runs.text_difference import difference, rebuild
-from tallystick.steps.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads, payload_reference
+from tallystick.steps.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -94,8 +95,10 @@ class CallArguments:
         last = self._last.get(function) or await self._find_last(function)
         recorded = await self._record_difference(name, text, last) if last is not None else None
         if recorded is None:
-            stored = decode(await self._results.store(dict(arguments), None))
-            seq = await self._append(name, {"stored" if payload_reference(stored) else "arguments": stored})
+            if len(data) <= MUTATION_BYTES:  # as earlier versions do, whose programs may have no right to put payloads
+                seq = await self._append(name, {"arguments": decode(data)})
+            else:
+                seq = await self._append(name, {"stored": decode(await self._results.store(dict(arguments), None))})
             recorded = _Recorded(seq, text, seq, len(text))
         self._keep(function, recorded)
         return f"{_CAUSE}{recorded.seq}"

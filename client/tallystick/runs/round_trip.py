@@ -1,4 +1,4 @@
-"""Find what a result loses when it is stored as JSON and converted back, to tell the author of the step."""
+"""Find what a result loses when it is stored as JSON and converted back, to warn the author of the step."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ class StateCopy:
 
     def _to_json(self, value: Any, stored: JSON) -> JSON:
         if value is stored:
-            return stored
+            return cast("JSON", stored)
         if type(value) is list and type(stored) is list:
             return self._items_to_json(value, stored, id(stored))
         if type(value) is not dict or type(stored) is not dict or not set(map(type, value)) <= {str}:

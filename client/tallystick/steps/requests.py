@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from typing import Protocol, TypeVar
 
 from tallystick._model import convert
@@ -10,7 +10,7 @@ from tallystick._model.log import MAIN
 from tallystick._rpc.calls import Answer, Calls, Method
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.steps.kept_state import KeptState
-from tallystick.v1 import common_pb2, step_pb2
+from tallystick.v1 import common_pb2, state_pb2, step_pb2
 
 
 class Written(Answer, Protocol):
@@ -76,7 +76,8 @@ class StepRequests:
         if isinstance(answer, step_pb2.BeginStepResponse) and answer.granted:  # also if the first answer was lost
             self.kept_state.saw_begin(answer.step.begun_seq, kept_seq)
         elif seq:
-            changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else ()
+            changes: Iterable[state_pb2.Operation]
+            changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else []
             self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
         if seq:
             observing.record_carried(*log, news)

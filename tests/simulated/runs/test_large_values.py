@@ -255,3 +255,28 @@ def test_arguments_above_the_limit_are_refused_before_the_effect(monkeypatch: py
         assert service.got == []
 
     simulated(scenario)
+
+
+def test_neither_a_difference_nor_the_kept_state_has_a_secret() -> None:
+    key = "AKIA" + "Q" * 16
+
+    @tallystick.step()
+    async def remember(state: dict[str, Any]) -> None:
+        state["said"] = f"use {key}"
+
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect(redact=True) as client:
+            service, agent = Service(), client.agent("a")
+
+            async def work(agent: Agent) -> None:
+                await remember()
+                assert repr((await agent.read()).state) == await note("a")
+                await service.reply(1, chat(20))
+                await service.reply(2, [*chat(20), f"use {key}"])
+
+            await agent.run(work)
+            assert "difference" in (await events(agent))[-1].payload
+            assert key not in repr([entry async for entry in agent.log()])
+
+    with SimCluster(nodes=1, seed=5) as cluster:
+        cluster.run(scenario)
