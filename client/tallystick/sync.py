@@ -2146,18 +2146,24 @@ class SyncSteps:
         return self._portal.run(self._inner.get(name, consistency=consistency, timeout_s=timeout_s))
 
     def list(
-        self, *, results: bool = False, consistency: Consistency | None = None, timeout_s: float | None = None
+        self,
+        *,
+        prefix: str = "",
+        results: bool = False,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
     ) -> SyncIterator[Step]:
         """Yield all steps that were started, ordered by name. `timeout_s` limits the fetch of each page.
 
         Args:
+            prefix: only steps whose names begin with it.
             results: include results and errors. A large result is only a reference (`Step.payload`).
 
         Raises:
             NotFound: the agent does not exist.
         """
         return SyncIterator(
-            self._portal, self._inner.list(results=results, consistency=consistency, timeout_s=timeout_s)
+            self._portal, self._inner.list(prefix=prefix, results=results, consistency=consistency, timeout_s=timeout_s)
         )
 
     def load(self, *, prefix: str = "", timeout_s: float | None = None) -> int:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from types import FunctionType
 from typing import Final
 
+from tallystick import _signatures
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
@@ -21,7 +22,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.names import check_label, function_name, once_name
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
-from tallystick.runs.values import Types, argument_json, to_json
+from tallystick.runs.values import Types, argument_json
 
 EFFECT_KEY: Final = "effect_key"
 STATE: Final = "state"
@@ -202,7 +203,7 @@ class StepCall:
 
     def _result(self, result: object) -> JSON:
         try:
-            return to_json(result)
+            return self.step.types.result_json(result)
         except Invalid as error:
             if inspect.iscoroutine(result):
                 result.close()
@@ -272,7 +273,7 @@ def step_function(
     Raises:
         Invalid: the options do not fit the function or each other.
     """
-    signature = inspect.signature(function)
+    signature = _signatures.signature(function)
     label = name if name is not None else function_name(function)
     per = (once_per,) if isinstance(once_per, str) else tuple(once_per)
     if attempts is None and per and EFFECT_KEY not in signature.parameters and retry.retry_on is None:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias, cast
 
-from tallystick._model.json import JSON, decode
-from tallystick._model.log import Consistency, DecidedMutation, Operation, OperationKind
+from tallystick._model.json import JSON
+from tallystick._model.log import Consistency, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
+from tallystick.runs.arguments import CallArguments
 from tallystick.runs.retry import GiveUp
 from tallystick.steps.run_step import NOT_BEGUN
-from tallystick.steps.values import StepStatus, step_of
+from tallystick.steps.values import StepStatus
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -22,11 +23,6 @@ Effect: TypeAlias = "Callable[[str], Awaitable[JSON]]"
 
 Change: TypeAlias = "Callable[[], Sequence[Operation] | None]"
 """Returns the operations on the state that belong to a step, after its effect; None if that did not run."""
-
-CALL: Final = "tallystick.call"
-"""Kind of the event with the arguments of a step that happens once."""
-
-_ARGUMENTS: Final = "arguments:"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +91,7 @@ class AgentLog:
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
+        self._arguments = CallArguments(agent)
 
     async def step(
         self,
@@ -108,9 +105,7 @@ class AgentLog:
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
         if arguments is not None and self._agent.steps.loaded(name) is None:
-            stored = decode(self._agent.steps.results.text(dict(arguments)))
-            noted = await self._agent.record(CALL, {"step": name, "arguments": stored})
-            cause = f"{_ARGUMENTS}{noted.seq}"
+            cause = await self._arguments.record(name, arguments)
         if not repeats:
             self._agent.steps.retries.discard(name)  # a supervisor would let it run again
         policy: Literal["retry", "raise"] = "retry" if repeats else "raise"
@@ -131,18 +126,10 @@ class AgentLog:
     async def earlier(self, run: str) -> list[EarlierStep]:
         """Return the steps that a run has begun."""
         found: list[EarlierStep] = []
-        pages = self._agent.steps._pages(Consistency.SESSION, None, prefix=f"{run}:", limit=100)  # noqa: SLF001
         try:
-            async with aclosing(pages):
-                async for page in pages:
-                    for message in page.steps:
-                        if not message.name.startswith(f"{run}:"):
-                            return found
-                        step = step_of(message)
-                        is_completed = step.status is StepStatus.COMPLETED
-                        found.append(
-                            EarlierStep(step.name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms)
-                        )
+            async for step in self._agent.steps.list(prefix=f"{run}:", consistency=Consistency.SESSION):
+                is_completed = step.status is StepStatus.COMPLETED
+                found.append(EarlierStep(step.name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms))
         except NotFound as error:
             if error.reason is not Reason.AGENT_NOT_FOUND:
                 raise
@@ -158,7 +145,7 @@ class AgentLog:
 
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""
-        return (await self._agent.rehydrate(tail=0)).state
+        return await self._agent.steps.kept_state.get(lambda: self._agent.rehydrate(tail=0))
 
     async def find(self, name: str) -> Begun | None:
         """Return a step that was begun before; None if there is none, or if its effect surely did not happen.
@@ -179,7 +166,7 @@ class AgentLog:
             return Begun(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
-        return Begun(is_completed=False, arguments=await self._arguments(step.begun_seq))
+        return Begun(is_completed=False, arguments=await self._arguments.read(name, step.begun_seq))
 
     async def _refused_operations(self, name: str) -> list[Operation]:
         """Return the operations of a completed step whose change was refused, to try them again.
@@ -197,23 +184,6 @@ class AgentLog:
         kept = cast("list[dict[str, str]]", listed)
         return [Operation(OperationKind(each["kind"]), each["path"], each["value_json"].encode()) for each in kept]
 
-    async def _arguments(self, begun_seq: int) -> Mapping[str, JSON] | None:
-        """Return the arguments that were recorded for the attempt that began at a seq."""
-        try:
-            begun = await _first(self._agent.log(after_seq=begun_seq - 1))
-            if not begun.cause.startswith(_ARGUMENTS):
-                return None
-            noted = await _first(self._agent.log(after_seq=int(begun.cause.removeprefix(_ARGUMENTS)) - 1))
-        except Compacted:  # so long ago that retention has removed it
-            return None
-        arguments = noted.payload.get("arguments") if isinstance(noted.payload, dict) else None
-        if not isinstance(arguments, dict):
-            return None
-        results = self._agent.steps.results
-        # Of an argument that lost a secret for good, the new value is the better one.
-        whole = {key: each for key, each in arguments.items() if not (results.guard and results.guard.has_lost(each))}
-        return cast("dict[str, JSON]", await results.restored(whole))
-
 
 def returning(result: JSON) -> Effect:
     """Return the effect of a step that only stores a value."""
@@ -222,11 +192,6 @@ def returning(result: JSON) -> Effect:
         return result
 
     return effect
-
-
-async def _first(log: AsyncGenerator[DecidedMutation, None]) -> DecidedMutation:
-    async with aclosing(log):
-        return await anext(log)
 
 
 async def _unreachable() -> JSON:

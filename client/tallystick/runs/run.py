@@ -35,6 +35,7 @@ from tallystick.runs.question import Question
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import StepState
+from tallystick.runs.state_copy import SpareCopies
 
 if TYPE_CHECKING:
     from tallystick.runs.asking import Asking
@@ -104,6 +105,7 @@ class Run:
         self._has_steps = False
         self._own_use = ""
         self._has_state = asyncio.Lock()
+        self._spare_copies: SpareCopies = {}
 
     def call_from_thread(self, scope: Scope, call: StepCall) -> object:
         """Run a step whose function is a plain one, on this thread, and return its result.
@@ -339,7 +341,7 @@ class Run:
             filled: dict[str, object] = {EFFECT_KEY: effect_key} if step.takes_key else {}
             if not has_state:
                 return await run_function(filled)
-            state = StepState(await self._log.state(), step.types)
+            state = StepState(await self._log.state(), step.types, self._spare_copies)
             result = await run_function({**filled, STATE: state.value})
             made = state.operations(self._guard)
             return result

@@ -198,17 +198,23 @@ class Steps:
         return await self._load_result(step_of(answer.step), timeout_s)
 
     def list(
-        self, *, results: bool = False, consistency: Consistency | None = None, timeout_s: float | None = None
+        self,
+        *,
+        prefix: str = "",
+        results: bool = False,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
     ) -> AsyncGenerator[Step, None]:
         """Yield all steps that were started, ordered by name. `timeout_s` limits the fetch of each page.
 
         Args:
+            prefix: only steps whose names begin with it.
             results: include results and errors. A large result is only a reference (`Step.payload`).
 
         Raises:
             NotFound: the agent does not exist.
         """
-        return self._list(results, consistency or self._consistency, timeout_s)
+        return self._list(prefix, results, consistency or self._consistency, timeout_s)
 
     async def load(self, *, prefix: str = "", timeout_s: float | None = None) -> int:
         """Load the results of completed steps, so that `Agent.step` returns them without a call to a node.
@@ -293,11 +299,16 @@ class Steps:
         return loaded
 
     async def _list(
-        self, with_results: bool, consistency: Consistency, timeout_s: float | None
+        self, prefix: str, with_results: bool, consistency: Consistency, timeout_s: float | None
     ) -> AsyncGenerator[Step, None]:
-        async for page in self._pages(consistency, timeout_s, with_results=with_results):
-            for message in page.steps:
-                yield step_of(message)
+        limit = PREFIX_PAGE if prefix else PAGE
+        pages = self._pages(consistency, timeout_s, with_results=with_results, prefix=prefix, limit=limit)
+        async with aclosing(pages):
+            async for page in pages:
+                for message in page.steps:
+                    if not message.name.startswith(prefix):
+                        return
+                    yield step_of(message)
 
     async def _pages(
         self,
