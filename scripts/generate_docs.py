@@ -46,9 +46,10 @@ NOTE: Final = "<!-- Made from {source} by scripts/generate_docs.py: change the c
 _ERRORS_HEAD: Final = """# Errors
 
 Every error is a `tallystick.TallystickError` with `reason` (the code to match on), `message` (a sentence for people,
-which may change), `metadata` (details by name, all strings) and `advice` (what to do next). On the wire it is in
-`google.rpc.ErrorInfo` of the domain `{domain}`. What to do after an error:
-[errors and retries](../guides/agents.md#errors-and-retries).
+which may change), `metadata` (details by name, all strings) and `advice` (what to do next). The advice is empty if the
+message says it all, and an error may have more specific advice than the general one in the table below. On the wire an
+error is a `google.rpc.ErrorInfo` of the domain `{domain}`, with specific advice as `advice` in its metadata.
+What to do after an error: [errors and retries](../guides/agents.md#errors-and-retries).
 """
 
 _LIMITS_HEAD: Final = """# Limits
@@ -65,7 +66,8 @@ _CONFIGURATION_HEAD: Final = """# Configuration of a node
 
 Each setting is a flag of `tallystick serve`, an environment variable, or a key of the TOML file that `--config` or
 `TALLYSTICK_CONFIG` names. Flags override variables, which override the file. In a variable, separate the items of a
-list by spaces or commas. An example, and which settings matter:
+list by spaces or commas. If names have spaces, use commas, a list in the file, or the flag once for each name: a text
+without commas is split at its spaces. An example, and which settings matter:
 [deploy](../operations/deploy.md#configure-and-start).
 """
 
@@ -147,7 +149,12 @@ def _class_rows(error: type[TallystickError]) -> Iterator[tuple[str, ...]]:
 
 def _reason_rows() -> Iterator[tuple[str, ...]]:
     for reason, row in REASONS.items():
-        yield f"`{reason}`", f"`{row.error.__name__}`", f"`{row.status.name}`", row.advice
+        yield (
+            f"`{reason}`",
+            f"`{row.error.__name__}`",
+            f"`{row.status.name}`",
+            row.advice or "None: the message says it all.",
+        )
 
 
 def _limits_page() -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Literal
 
+from tallystick._extras import install_advice
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import Endpoint, parse_address
 from tallystick._rpc.endpoints import Endpoints
@@ -25,7 +26,7 @@ def traced_calls() -> type[Calls]:
     try:
         from tallystick._rpc.tracing import TracedCalls
     except ImportError as error:
-        raise Invalid("tracing needs OpenTelemetry: run `pip install '.[otel]'` in a clone of Tallystick") from error
+        raise Invalid(f"tracing needs OpenTelemetry: {install_advice('otel')}") from error
     return TracedCalls
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlsplit
 
+from tallystick._extras import install_advice
 from tallystick.errors import Invalid
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ def import_extra(module: str, extra: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError:
-        raise Invalid(f"{module} is not installed: run `pip install '.[{extra}]'` in a clone of Tallystick") from None
+        raise Invalid(f"{module} is not installed: {install_advice(extra)}") from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import hmac
 import os
 import re
@@ -20,6 +21,7 @@ OVERHEAD_BYTES: Final = NONCE_BYTES + 16
 _HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _IGNORED: Final = bytes([*range(33), *b"\"'", *range(128, 256)])
 """A key's text is ASCII: without these bytes it has no white space, quotes or byte order mark, and isn't UTF-16."""
+_BETWEEN_WORDS: Final = re.compile(rb"[A-Za-z] (?=[A-Za-z])")
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
@@ -48,6 +50,22 @@ def parse_key(given: str | bytes) -> bytes:
             "a key is 32 random bytes in Base64 or hex, not a password: `openssl rand -base64 32` makes one"
         )
     return key
+
+
+def looks_like_password(given: str | bytes) -> bool:
+    """Return whether a key that `parse_key` accepts was probably typed by a person.
+
+    That is so if its 32 bytes are text, or if words happen to be valid Base64. Of random keys, less than one in a
+    billion is taken for a password.
+    """
+    with contextlib.suppress(UnicodeDecodeError):
+        if "".join(parse_key(given).decode().split()).isprintable():
+            return True
+    data = given if isinstance(given, bytes) else given.encode(errors="replace")
+    text = data.translate(None, _IGNORED)
+    if len(data) == KEY_BYTES or _HEX.fullmatch(text):
+        return False
+    return text.islower() or text.isupper() or len(_BETWEEN_WORDS.findall(data)) > 1
 
 
 def derive(key: bytes, purpose: str, salt: bytes = b"") -> bytes:

@@ -19,6 +19,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
+from tallystick._extras import install_advice
 from tallystick._private_files import make_private
 from tallystick._system import IS_WINDOWS, SQLITE_FULL_SYNC, sync_file, sync_folder
 
@@ -53,9 +54,7 @@ def library() -> Any:
     try:
         return importlib.import_module("sqlcipher3")
     except ImportError as error:
-        raise ImportError(
-            "encrypted databases need sqlcipher3: run `pip install '.[encryption]'` in a clone"
-        ) from error
+        raise ImportError(f"encrypted databases need sqlcipher3: {install_advice('encryption')}") from error
 
 
 def connect(database: Path | str, key: bytes | None, **options: Any) -> sqlite3.Connection:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 from pathlib import Path
 from typing import Final, NoReturn
@@ -73,9 +74,9 @@ class StoreKeys:
 NO_KEYS: Final = StoreKeys()
 
 
-def wrong_key(path: Path, problem: str) -> Denied:
+def wrong_key(path: Path, problem: str, advice: str | None = None) -> Denied:
     """Return the error for a store that the keys don't fit."""
-    return Denied(f"{path} {problem}", reason=Reason.WRONG_KEY, metadata={"path": str(path)})
+    return Denied(f"{path} {problem}", reason=Reason.WRONG_KEY, metadata={"path": str(path)}, advice=advice)
 
 
 def store_keys_of(key: str | bytes | None = None, old: str | bytes | None = None) -> StoreKeys:
@@ -101,11 +102,16 @@ def store_keys_of(key: str | bytes | None = None, old: str | bytes | None = None
 
 
 def _parse(name: str, given: object, field: str) -> bytes:
-    from tallystick._keys import parse_key  # loads cryptography, which few programs need
+    from tallystick._keys import looks_like_password, parse_key  # loads cryptography, which few programs need
 
     if not isinstance(given, str | bytes):
         raise Invalid(f"{name} is the key as text or bytes, not a {type(given).__name__}", metadata={"field": field})
     try:
-        return parse_key(given)
+        key = parse_key(given)
     except ValueError as error:
         raise Invalid(f"{name}{':' if given else ' is empty:'} {error}", metadata={"field": field}) from None
+    if field == "store_key" and looks_like_password(given):  # data may depend on it already, so it isn't refused
+        logging.getLogger(__name__).warning(
+            "%s looks like a password, which can be guessed: change to a key of `openssl rand -base64 32`", name
+        )
+    return key

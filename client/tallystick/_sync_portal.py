@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
 from tallystick._caller_thread import CallerThread, run_with_callbacks
-from tallystick._rpc.forks import forked_error
+from tallystick._rpc.forks import check_real_threads, forked_error
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided
 
@@ -33,6 +33,7 @@ class Portal:
     """Runs coroutines on its own thread, and lets other threads wait for them."""
 
     def __init__(self) -> None:
+        check_real_threads()
         self._loop = asyncio.new_event_loop()
         self._lock = threading.Lock()
         self._closed = False

@@ -17,6 +17,7 @@
     └── Corrupt            stored data is damaged: the node stops
 
 - Programs match the reason code; the text is for people and may change.
+- The place that raises an error gives the advice. The advice in `REASONS` must fit every place that gives none.
 - Each reason belongs to one class and one gRPC status; a new reason is a new row of `REASONS`.
 - The module imports only the standard library, since the node uses it too.
 """
@@ -30,6 +31,9 @@ from typing import ClassVar, Final
 
 ERROR_DOMAIN: Final = "tallystick"
 """`google.rpc.ErrorInfo.domain` of every Tallystick error."""
+
+_ADVICE_KEY: Final = "advice"
+"""The entry of the metadata in which a node sends the advice of the place that raised an error."""
 
 
 class Reason(enum.StrEnum):
@@ -139,18 +143,28 @@ class TallystickError(Exception):
     Attributes:
         reason: code for programs to match.
         metadata: details by name, all of them strings, e.g. `{"head_seq": "17"}` with `SEQ_CONFLICT`.
-        advice: what to do next, in one sentence.
+        advice: what to do next; empty if the message says it all.
+
+    Args:
+        advice: what helps in this situation, or "" for no advice. None means the general advice of the reason.
     """
 
     default_reason: ClassVar[Reason] = Reason.INTERNAL
+    _advice: str | None = None
 
     def __init__(
-        self, message: str, *, reason: Reason | None = None, metadata: Mapping[str, str] | None = None
+        self,
+        message: str,
+        *,
+        reason: Reason | None = None,
+        metadata: Mapping[str, str] | None = None,
+        advice: str | None = None,
     ) -> None:
         super().__init__(message)
         self.reason: Reason = reason or self.default_reason
         self.metadata: dict[str, str] = dict(metadata or {})
-        self.add_note(self.advice)  # a traceback shows it below the message
+        self._advice = advice
+        self.__notes__ = [self.advice] if self.advice else []  # a traceback shows it below the message
 
     @property
     def message(self) -> str:
@@ -159,8 +173,10 @@ class TallystickError(Exception):
 
     @property
     def advice(self) -> str:
-        """What to do next, in one sentence."""
-        return REASONS[self.reason].advice
+        """What to do next; empty if the message says it all. It may change between versions."""
+        if self._advice is not None:
+            return self._advice
+        return _advice_by_details(self.reason, self.metadata) or REASONS[self.reason].advice
 
     def __str__(self) -> str:
         return f"{self.message} [{self.reason}]"
@@ -287,8 +303,7 @@ Row = ErrorRule
 """Older name of `ErrorRule`."""
 
 _CHECK = "Check the name; `tallystick agent list` lists the agents."
-_FIX = "Correct the value that the message names."
-_RETRY = "Retry, on this or another node. The client does so until its deadline."
+_NONE = ""  # the messages of this reason say what is wrong and what is allowed
 
 REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.AGENT_NOT_FOUND: ErrorRule(NotFound, StatusCode.NOT_FOUND, _CHECK),
@@ -352,13 +367,15 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         Conflict, StatusCode.ABORTED, "The context was compacted: open it again, or retry with its current epoch."
     ),
     Reason.BRANCH_IN_USE: ErrorRule(
-        Conflict, StatusCode.ABORTED, "Delete the branches that start from this one first; the metadata name one."
+        Conflict,
+        StatusCode.ABORTED,
+        "First delete the branches that start from this one; `tallystick agent branches` lists them.",
     ),
     Reason.WRITER_IN_USE: ErrorRule(
-        Conflict, StatusCode.ABORTED, "Allocate a new writer id: another replica uses this one."
+        Conflict, StatusCode.ABORTED, "Give each replica or outbox a file of its own, or close the other one first."
     ),
     Reason.TASK_CLAIMED: ErrorRule(
-        Conflict, StatusCode.ABORTED, "Choose another task: the metadata name the client that claimed this one."
+        Conflict, StatusCode.ABORTED, "Choose another task, or wait until the claim on this one ends."
     ),
     Reason.LEASE_HELD: ErrorRule(
         Conflict, StatusCode.ABORTED, "Wait until the lease ends, or leave the agent to its current holder."
@@ -386,7 +403,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.STEP_CONFLICT: ErrorRule(
         Conflict,
         StatusCode.ABORTED,
-        "Read the step: this attempt is not running; the metadata name the current one.",
+        "Read the step again; `tallystick agent steps` shows its current attempt and status.",
     ),
     Reason.STEP_AMBIGUOUS: ErrorRule(
         Conflict,
@@ -397,9 +414,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.STEP_FAILED: ErrorRule(
         Conflict, StatusCode.ABORTED, "Begin the step again and name the attempt that failed; see `on_failed`."
     ),
-    Reason.TURN_CONFLICT: ErrorRule(
-        Conflict, StatusCode.ABORTED, "Continue the open turn, which the metadata name, or abandon it."
-    ),
+    Reason.TURN_CONFLICT: ErrorRule(Conflict, StatusCode.ABORTED, "Continue the open turn, or abandon it."),
     Reason.QUESTION_NOT_FOUND: ErrorRule(
         NotFound, StatusCode.NOT_FOUND, "Check the id; `tallystick questions` lists the open questions."
     ),
@@ -420,17 +435,31 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         StatusCode.ABORTED,
         "Upgrade this program: the state has a newer schema version than it can write. Reading still works.",
     ),
-    Reason.INVALID_NAME: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _FIX),
-    Reason.INVALID_JSON: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _FIX),
-    Reason.INVALID_POINTER: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _FIX),
+    Reason.INVALID_NAME: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "In Python, `tallystick.quote(text)` makes a valid name of any text.",
+    ),
+    Reason.INVALID_JSON: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Use only objects with text keys, lists, text, finite numbers, integers of 64 bits, booleans and null.",
+    ),
+    Reason.INVALID_POINTER: ErrorRule(
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Write a path such as `/messages/0`. Within a key, write `~1` for `/` and `~0` for `~`.",
+    ),
     Reason.INVALID_OPERATION: ErrorRule(
         Invalid, StatusCode.INVALID_ARGUMENT, "Read the state again: the operation does not fit it."
     ),
-    Reason.INVALID_REQUEST: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _FIX),
+    Reason.INVALID_REQUEST: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.TOO_LARGE: ErrorRule(
         Invalid, StatusCode.INVALID_ARGUMENT, "Send less in one request, or store the value as a payload."
     ),
-    Reason.TOO_DEEP: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _FIX),
+    Reason.TOO_DEEP: ErrorRule(
+        Invalid, StatusCode.INVALID_ARGUMENT, "Flatten the value, or store its deep part as text."
+    ),
     Reason.KEY_REUSED: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, "Use a new idempotency key for a new request."),
     Reason.MALFORMED_UPDATE: ErrorRule(
         Invalid, StatusCode.INVALID_ARGUMENT, "Discard this update: it is not a valid Yjs update (v1)."
@@ -439,14 +468,15 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         Invalid, StatusCode.INVALID_ARGUMENT, "Write with your own writer ids; `AllocateWriters` assigns them."
     ),
     Reason.TYPE_CLASH: ErrorRule(
-        Invalid, StatusCode.INVALID_ARGUMENT, "Use the existing type of this root; the message names it."
+        Invalid,
+        StatusCode.INVALID_ARGUMENT,
+        "Use the existing type of this root, or choose another name for the new one.",
     ),
-    Reason.INVALID_VALUE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _FIX),
+    Reason.INVALID_VALUE: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.SCHEMA_VIOLATION: ErrorRule(
         Invalid,
         StatusCode.INVALID_ARGUMENT,
-        "Correct the value. The metadata name schema, version, place and rule; `tallystick schema "
-        "show` prints the schema.",
+        "Change the value so that it fits the schema, which `tallystick schema show` prints.",
     ),
     Reason.SCHEMA_INCOMPATIBLE: ErrorRule(
         Invalid,
@@ -456,7 +486,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.COMPACTED: ErrorRule(
         Compacted,
         StatusCode.OUT_OF_RANGE,
-        "Read from `oldest_seq` on. For a watch: rehydrate, and watch from the returned revision.",
+        "Choose a later point of the history. For a watch: rehydrate, and watch from the returned revision.",
     ),
     Reason.DENIED: ErrorRule(
         Denied,
@@ -479,9 +509,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         StatusCode.RESOURCE_EXHAUSTED,
         "Delete branches that are no longer needed, or fork fewer agents.",
     ),
-    Reason.TEAM_QUOTA: ErrorRule(
-        QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Use fewer agents in one request; the message names the limit."
-    ),
+    Reason.TEAM_QUOTA: ErrorRule(QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Use fewer agents in one request."),
     Reason.COPY_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Compact the agent's log first, or create a branch instead."
     ),
@@ -512,16 +540,14 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.INVALID_MEMBERS: ErrorRule(
         Invalid, StatusCode.INVALID_ARGUMENT, "Add and promote another node first: the cluster would have no voters."
     ),
-    Reason.FOLDER_REFUSED: ErrorRule(
-        Invalid, StatusCode.INVALID_ARGUMENT, "Do as the message says, or name another folder for the store."
-    ),
+    Reason.FOLDER_REFUSED: ErrorRule(Invalid, StatusCode.INVALID_ARGUMENT, _NONE),
     Reason.WRONG_KEY: ErrorRule(
         Denied, StatusCode.PERMISSION_DENIED, "Give the store's key as `store_key` or `TALLYSTICK_STORE_KEY`."
     ),
     Reason.FORKED: ErrorRule(
         Refused,
         StatusCode.FAILED_PRECONDITION,
-        "Start the process with the method `spawn`, or fork it before the first call of a client.",
+        "If the process must be forked, fork it before the first call of a client.",
     ),
     Reason.SECRET_NOT_ALLOWED: ErrorRule(
         Denied,
@@ -542,10 +568,10 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         Denied, StatusCode.PERMISSION_DENIED, "Check the token, its policy and the CA of the store for keys."
     ),
     Reason.SUBJECT_KEYS_UNAVAILABLE: ErrorRule(
-        Unavailable, StatusCode.UNAVAILABLE, "Retry once the store for keys works; the message names the problem."
+        Unavailable, StatusCode.UNAVAILABLE, "Retry once the store for keys works again."
     ),
     Reason.NODE_NOT_STARTED: ErrorRule(
-        Unavailable, StatusCode.UNAVAILABLE, "Do as the message says; `node.log` in the folder has more."
+        Unavailable, StatusCode.UNAVAILABLE, "If the folder has a `node.log`, its last lines may say more."
     ),
     Reason.NO_LEADER: ErrorRule(
         NoLeader, StatusCode.UNAVAILABLE, "Retry once a majority of the nodes is connected; see `tallystick status`."
@@ -553,7 +579,7 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.BEHIND: ErrorRule(
         Unavailable,
         StatusCode.UNAVAILABLE,
-        "Upgrade all nodes if the message says so. Otherwise use another node: this one lacks a needed revision.",
+        "`tallystick status` shows which nodes are behind, down, or of an older version.",
     ),
     Reason.MEMBER_CHANGE_PENDING: ErrorRule(
         Unavailable, StatusCode.UNAVAILABLE, "Retry: another membership change is in progress."
@@ -573,7 +599,11 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         StatusCode.UNAVAILABLE,
         "Use another node: this one is downloading an undamaged copy of the document.",
     ),
-    Reason.WORKER_DOWN: ErrorRule(Unavailable, StatusCode.UNAVAILABLE, _RETRY),
+    Reason.WORKER_DOWN: ErrorRule(
+        Unavailable,
+        StatusCode.UNAVAILABLE,
+        "Retry in a few seconds. If it keeps failing, the node's log says why its document worker ends.",
+    ),
     Reason.ARCHIVE_FAILED: ErrorRule(
         Unavailable, StatusCode.UNAVAILABLE, "Repair the archive that the retention policy names, and retry."
     ),
@@ -582,24 +612,52 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
         StatusCode.UNAVAILABLE,
         "Check the endpoints with `tallystick status`, and retry. `tallystick dev` starts a local cluster.",
     ),
-    Reason.STOPPING: ErrorRule(Unavailable, StatusCode.UNAVAILABLE, _RETRY),
-    Reason.OVERLOADED: ErrorRule(Overloaded, StatusCode.RESOURCE_EXHAUSTED, _RETRY),
+    Reason.STOPPING: ErrorRule(Unavailable, StatusCode.UNAVAILABLE, _NONE),
+    Reason.OVERLOADED: ErrorRule(
+        Overloaded, StatusCode.RESOURCE_EXHAUSTED, "Retry later, or make fewer calls at the same time."
+    ),
     Reason.DISK_FULL: ErrorRule(
-        Overloaded, StatusCode.RESOURCE_EXHAUSTED, "Free space on the node's disk. It then accepts writes again."
+        Overloaded, StatusCode.RESOURCE_EXHAUSTED, "Free space on that disk. Writes then work again."
     ),
     Reason.AUDIT_FAILED: ErrorRule(
         Unavailable,
         StatusCode.UNAVAILABLE,
         "Use another node: this one serves no calls until it can write its audit log. Its own log has the cause.",
     ),
-    Reason.UNDECIDED: ErrorRule(Undecided, StatusCode.DEADLINE_EXCEEDED, "Retry with the same idempotency key."),
+    Reason.UNDECIDED: ErrorRule(
+        Undecided,
+        StatusCode.DEADLINE_EXCEEDED,
+        "Retry with the same idempotency key, or read the state to see whether the write was applied.",
+    ),
     Reason.CORRUPT: ErrorRule(
-        Corrupt, StatusCode.DATA_LOSS, "Check the node's log: it names the damaged file and the offset."
+        Corrupt,
+        StatusCode.DATA_LOSS,
+        "Keep a copy of the damaged files. If they are a node's, its log names the file and the offset.",
     ),
     Reason.INTERNAL: ErrorRule(
         TallystickError, StatusCode.INTERNAL, "This is a bug: please report it with the node's log."
     ),
 }
+
+
+def _advice_by_details(reason: Reason, metadata: Mapping[str, str]) -> str:
+    """Return the advice for situations that differ in their metadata, or "". It also fits errors of older nodes."""
+    if reason is Reason.STALE_OWNER and metadata.get("asked") == "0":  # a write without a lease
+        return (
+            "Another client holds the lease of this agent, as a run does. Wait until it ends, or write inside of "
+            "`agent.pause()`, which stops a run between two steps."
+        )
+    if reason is Reason.STALE_OWNER and "task" in metadata:
+        return "Stop working on this task, or claim it again."
+    if reason is Reason.BEHIND and metadata.get("why") == "unknown":
+        return "Check the token. If it was created just now, retry."
+    return ""
+
+
+def sent_metadata(error: TallystickError) -> dict[str, str]:
+    """Return the metadata that a node sends for an error: with the advice, if the raising place gave one."""
+    advice = error._advice  # noqa: SLF001
+    return error.metadata if advice is None else {**error.metadata, _ADVICE_KEY: advice}
 
 
 def error_for(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> TallystickError:
@@ -609,8 +667,11 @@ def error_for(reason: str, message: str, metadata: Mapping[str, str] | None = No
         >>> error_for("SEQ_CONFLICT", "log ends at 4", {"head_seq": "4"})
         Conflict('log ends at 4')
     """
+    details = dict(metadata or {})
+    advice = details.pop(_ADVICE_KEY, None)
     try:
         known = Reason(reason)
     except ValueError:
-        return TallystickError(message, metadata={**(metadata or {}), "unknown_reason": reason})
-    return REASONS[known].error(message, reason=known, metadata=metadata)
+        advice = "Upgrade this client: the node is of a newer version." if advice is None else advice
+        return TallystickError(message, metadata={**details, "unknown_reason": reason}, advice=advice)
+    return REASONS[known].error(message, reason=known, metadata=details, advice=advice)

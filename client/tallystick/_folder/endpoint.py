@@ -20,6 +20,7 @@ from tallystick._folder.files import (
     serving_socket,
     socket_name,
     socket_path,
+    unusable,
 )
 from tallystick._folder.limits import END_S, START_S
 from tallystick._folder.lock_file import LockFile, has_clients
@@ -27,7 +28,7 @@ from tallystick._folder.node_process import NodeStart
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.environment import Environment
-from tallystick._rpc.retry import Failure
+from tallystick._rpc.retry import SILENT_FOLDER, Failure
 from tallystick._store_keys import NO_KEYS, StoreKeys, wrong_key
 from tallystick.errors import Denied, Reason, TallystickError, Unavailable
 
@@ -68,13 +69,20 @@ class FolderEndpoint(Endpoint):
         starting = self._starting
         await asyncio.wait((starting,), timeout=timeout_s)
         if not starting.done():
-            raise AttemptError(Failure(Unavailable(f"the node of {self._folder} is still starting")))
+            raise AttemptError(
+                Failure(Unavailable(f"the node of {self._folder} is still starting", advice=SILENT_FOLDER))
+            )
         if self._starting is starting:  # another call may have begun the next start
             self._starting = None
         try:
             starting.result()
         except TallystickError as error:
             raise AttemptError(Failure(error, stops=error.reason is not Reason.UNREACHABLE)) from error
+
+    def unreachable(self) -> Unavailable:
+        """Return the error for a failed `connect`."""
+        message = f"cannot connect to the node of {self._folder}"
+        return Unavailable(message, metadata={"endpoint": self.address}, advice=SILENT_FOLDER)
 
     def drop(self) -> None:
         """Forget a channel whose event loop has ended. The lock stays."""
@@ -111,7 +119,7 @@ class FolderEndpoint(Endpoint):
             while not await self._try_start():  # noqa: ASYNC110 - it waits for other processes
                 await asyncio.sleep(_POLL_S)
         except OSError as error:
-            raise refused(self._folder, f"{self._folder} cannot be used: {error.strerror}") from error
+            raise unusable(self._folder, error) from error
         except Denied:
             self._release_lock()
             raise
@@ -143,9 +151,11 @@ class FolderEndpoint(Endpoint):
         if serving in (None, self._socket):
             return
         if serving == SOCKET_NAME:
-            raise wrong_key(self._folder, "is plain, and programs use it without a key: end them to encrypt it")
+            raise wrong_key(
+                self._folder, "is plain, and programs use it without a key: end them to encrypt it", advice=""
+            )
         if self._keys.old is not None and serving == socket_name(self._keys.old):
-            raise wrong_key(self._folder, "is in use with the old key: end those programs to change it")
+            raise wrong_key(self._folder, "is in use with the old key: end those programs to change it", advice="")
         raise self._keys.refusal(self._folder)
 
     def _release_lock(self) -> None:

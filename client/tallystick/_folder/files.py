@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import socket
@@ -67,7 +68,7 @@ def prepare_folder(folder: Path) -> None:
     except FileExistsError as error:
         raise refused(folder, f"{error.filename} is a file; the store needs a folder") from error
     except OSError as error:
-        raise refused(folder, f"{folder} cannot be used: {error.strerror}") from error
+        raise unusable(folder, error) from error
     if owner != os.geteuid():
         problem = (
             f"{folder} belongs to the user {owner}, and this program runs as {os.geteuid()}, whose files would lock "
@@ -82,6 +83,16 @@ def prepare_folder(folder: Path) -> None:
 def refused(folder: Path, problem: str) -> Invalid:
     """Return the error for a folder that cannot be used."""
     return Invalid(problem, reason=Reason.FOLDER_REFUSED, metadata={"folder": str(folder)})
+
+
+def unusable(folder: Path, error: OSError) -> Invalid:
+    """Return the error for a folder in which the system refuses an operation."""
+    problem = f"{folder} cannot be used: {error.strerror}"
+    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+        problem += ". A store needs a folder that can be written, even for reading"
+        if os.path.exists(folder / DATA_NAME):  # noqa: PTH110 - it never raises
+            problem += ": use a writable copy of this one"
+    return refused(folder, problem)
 
 
 def socket_name(key: bytes | None) -> str:

@@ -42,7 +42,7 @@ class NodeStart:
         except OSError as error:
             os.close(self._reading)
             message = f"{python} cannot be started: {error.strerror}"
-            raise Unavailable(message, reason=Reason.NODE_NOT_STARTED) from error
+            raise Unavailable(message, reason=Reason.NODE_NOT_STARTED, advice="") from error
         finally:
             os.close(writing)
             os.close(given)
@@ -83,7 +83,7 @@ def _python() -> str:
     if found and not (getattr(sys, "frozen", False) and found == sys.executable):
         return found
     problem = "no Python to start the node with: name one with `multiprocessing.set_executable`"
-    raise Unavailable(problem, reason=Reason.NODE_NOT_STARTED)
+    raise Unavailable(problem, reason=Reason.NODE_NOT_STARTED, advice="")
 
 
 def _environment(keys: StoreKeys = NO_KEYS) -> dict[str, str]:
@@ -99,7 +99,10 @@ def _environment(keys: StoreKeys = NO_KEYS) -> dict[str, str]:
 
 def _failure(folder: Path, text: str) -> TallystickError:
     if not text:  # it was killed
-        return Unavailable(f"the node of {folder} ended while it started", metadata={"folder": str(folder)})
+        advice = "It may have been killed for lack of memory. `node.log` in the folder may say more."
+        return Unavailable(
+            f"the node of {folder} ended while it started", metadata={"folder": str(folder)}, advice=advice
+        )
     last = text.splitlines()[-1]
     try:
         report = json.loads(last)

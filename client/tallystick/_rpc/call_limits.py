@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+MAX_REQUEST_BYTES: Final = 8 * 1024 * 1024
+"""Largest request that a client sends."""
 REQUEST_BYTES: Final = 256 * 1024
 """Larger requests are sent as separate gRPC calls, so that they do not delay others."""
 CALLS_BYTES: Final = 512 * 1024

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, cast
 
@@ -15,6 +16,7 @@ import grpc
 
 from tallystick._model.convert import READS
 from tallystick._model.json import to_time
+from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
 from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
 from tallystick._rpc.environment import Environment, Routing, SystemEnvironment, Transport
 from tallystick._rpc.tls import Certificates
@@ -61,7 +63,6 @@ DEFAULT_PORT: Final = 7420
 DEFAULT_ENDPOINTS: Final = "127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440"
 """Client addresses of the nodes of `tallystick dev`."""
 
-MAX_REQUEST_BYTES: Final = 8 * 1024 * 1024
 MAX_RESPONSE_BYTES: Final = 24 * 1024 * 1024  # the largest state with a page of mutations
 
 _OPTIONS: Final[tuple[tuple[str, int], ...]] = (
@@ -185,7 +186,8 @@ class Endpoint:
             why, metadata["tls"] = problem, "certificate"
         elif self._token is not None:
             why += "; without a certificate, use the nodes' token_address"
-        return Unavailable(f"cannot connect to {self.address}: {why}", metadata=metadata)
+        advice = "" if "tls" in metadata else _advice_for_folder(self.address)
+        return Unavailable(f"cannot connect to {self.address}: {why}", metadata=metadata, advice=advice)
 
     def succeeded(self) -> None:
         """Reset the failures after an answer."""
@@ -263,6 +265,14 @@ class Endpoint:
             self._replaced[task] = ended
             task.add_done_callback(self._replaced.pop)
             self._channel = self._multiplexed = self._connecting = None
+
+
+def _advice_for_folder(address: str) -> str | None:
+    """Return advice if a host name without a port is also the name of a folder, which was probably meant."""
+    name = address.removesuffix(f":{DEFAULT_PORT}")
+    if name == address or not os.path.isdir(name):  # noqa: PTH112 - it never raises
+        return None
+    return f"{name} was taken for a host name. For a store in the folder of that name, write ./{name}."
 
 
 async def _close_later(

@@ -16,7 +16,7 @@ from typing import Final, Protocol, runtime_checkable
 import grpc
 
 from tallystick._rpc.channels import open_channel
-from tallystick._rpc.forks import check_not_forked
+from tallystick._rpc.forks import check_not_forked, check_real_threads
 from tallystick.errors import Invalid
 
 TRANSPORT_VARIABLE: Final = "TALLYSTICK_TRANSPORT"
@@ -95,6 +95,7 @@ class SystemEnvironment:
     ) -> grpc.aio.Channel:
         """Return a gRPC channel. Raises `Refused` in a fork of a process that had one."""
         check_not_forked()
+        check_real_threads()
         return open_channel(address, credentials, options)
 
 

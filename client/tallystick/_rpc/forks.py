@@ -1,8 +1,9 @@
-"""Refuse to use gRPC in a fork of a process that used it, where it hangs or aborts."""
+"""Refuse to use gRPC where it hangs or aborts: in a fork of a process that used it, and without real threads."""
 
 from __future__ import annotations
 
 import os
+import sys
 from typing import Final
 
 from tallystick.errors import Reason, Refused
@@ -33,3 +34,18 @@ def forked_error() -> Refused:
         'Start it with the method `spawn`: `multiprocessing.get_context("spawn")`'
     )
     return Refused(message, reason=Reason.FORKED)
+
+
+def check_real_threads() -> None:
+    """Raise `Refused` if gevent or eventlet has replaced threads by greenlets, all of which gRPC would block."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        library = "gevent"
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise Refused(
+        f"the client needs real threads, but {library} has replaced them with greenlets in this process",
+        advice="Use workers with threads or processes, such as `celery -P threads` or `gunicorn -k gthread`.",
+    )

@@ -16,5 +16,8 @@ def needs_upgraded_nodes(what: str) -> Iterator[None]:
     except Invalid as error:
         if error.metadata.get("grpc_status") != "UNIMPLEMENTED":
             raise
+        if "folder" in error.metadata:
+            message = f"{what} needs a newer node than the one that runs for {error.metadata['folder']}"
+            raise Unavailable(message, reason=Reason.BEHIND, advice=error.advice) from error
         message = f"{what} works only once all nodes are upgraded to the version of this client"
         raise Unavailable(message, reason=Reason.BEHIND) from error

@@ -1,4 +1,4 @@
-"""Decide when to retry a call, and convert failed gRPC calls to errors. No I/O.
+"""Decide when to retry a call, and convert failed gRPC calls to errors.
 
 - A refusal is final. Other failures are retried until the deadline: a write keeps its key, so it has one effect.
 - Pauses grow from 20 ms to 1 s, with full jitter. They are at least as long as the node requests (RetryInfo).
@@ -11,6 +11,9 @@
 
 from __future__ import annotations
 
+import logging
+import math
+import re
 from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol
@@ -19,6 +22,8 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
+from tallystick._printable import size
+from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
 from tallystick.errors import (
     ERROR_DOMAIN,
     Corrupt,
@@ -33,6 +38,8 @@ from tallystick.errors import (
     error_for,
 )
 
+log = logging.getLogger(__name__)
+
 INITIAL_S: Final = 0.020
 MAX_S: Final = 1.0
 FIRST_ATTEMPT_S: Final = 1.5
@@ -41,6 +48,9 @@ ATTEMPT_S: Final = 3.0
 """Maximum duration of later attempts, so that a frozen node does not use up the deadline, but a slow one can answer."""
 LEAST_ATTEMPT_S: Final = 0.1
 """Minimum duration of an attempt. A shorter one would only turn a known outcome into an unknown one."""
+
+WARN_AFTER_S: Final = 10.0
+"""Time of failures after which a call without a deadline, such as a watch, logs a warning."""
 
 _DOUBLINGS: Final = 6  # 20 ms * 2**6 > 1 s
 
@@ -84,6 +94,7 @@ class Retry:
         self._attempt = 0
         self._maybe_applied = False
         self._damage: Corrupt | None = None
+        self._warn_at_s = math.inf
 
     @property
     def maybe_applied(self) -> bool:
@@ -112,11 +123,21 @@ class Retry:
             raise failure.error from None  # the gRPC exception would only make the traceback longer
         if failure.is_final:
             raise failure.error
+        if self.deadline_s == math.inf:
+            self._warn_once(failure.error, now_s)
         pause_s = max(failure.retry_after_s, wait_s(self._attempt, self._rng))
         self._attempt += 1
         if now_s + pause_s + LEAST_ATTEMPT_S >= self.deadline_s:
             raise self.final(failure.error)
         return pause_s
+
+    def _warn_once(self, error: TallystickError, now_s: float) -> None:
+        """Log a lasting failure, since the caller will never get it as an error."""
+        if not self._attempt:
+            self._warn_at_s = now_s + WARN_AFTER_S
+        elif now_s >= self._warn_at_s:
+            self._warn_at_s = math.inf
+            log.warning("a watch has had no answer for %g s, and keeps trying: %s", WARN_AFTER_S, error)
 
     def final(self, error: TallystickError) -> TallystickError:
         """Return the error for the caller after the last attempt: `Undecided` if any attempt may have been applied."""
@@ -134,6 +155,18 @@ _DETAILS: Final = "grpc-status-details-bin"
 _MAX_RETRY_AFTER_S: Final = 60.0
 _ABOVE_A_SIZE: Final = "message larger than max"
 """Text of gRPC's RESOURCE_EXHAUSTED if the message is too large, and not the server busy."""
+_SIZES: Final = re.compile(r"\(([0-9]{1,18}) vs\. ([0-9]{1,18})\)")
+
+SILENT_FOLDER: Final = (
+    "On a busy machine, allow more time (`timeout_s`, `--timeout`). `node.log` in the folder may say more."
+)
+_OLDER_FOLDER: Final = (
+    "A program with an older version keeps the folder's node running. End all programs that use the folder, and start "
+    "this one first."
+)
+_OLDER_NODE: Final = (
+    "The node is older than this client, or another kind of server; `tallystick status` shows versions."
+)
 
 _TRANSPORT: Final = frozenset(
     {
@@ -179,16 +212,20 @@ def failure_of(rpc: RpcFailure, *, writes: bool, endpoint: str) -> Failure:
                 retry_after_s = min(max(delay_s, 0.0), _MAX_RETRY_AFTER_S)
         if ours is not None:
             return Failure(ours, writes and isinstance(ours, Undecided | Corrupt), retry_after_s)
-    return _without_details(rpc.code(), f"{endpoint}: {rpc.details() or 'no details'}", writes=writes)
+    return _without_details(rpc.code(), endpoint, rpc.details() or "no details", writes=writes)
 
 
-def _without_details(code: grpc.StatusCode, text: str, *, writes: bool) -> Failure:
-    metadata = {"grpc_status": code.name}
+def _without_details(code: grpc.StatusCode, endpoint: str, details: str, *, writes: bool) -> Failure:
+    text, is_folder = f"{endpoint}: {details}", endpoint.startswith("/")
+    metadata = {"grpc_status": code.name, **({"folder": endpoint} if is_folder else {})}
+    if code in _TRANSPORT and writes:
+        return Failure(Undecided(text, metadata=metadata), maybe_applied=True)
     if code in _TRANSPORT:
-        error: TallystickError = (Undecided if writes else Unavailable)(text, metadata=metadata)
-        return Failure(error, maybe_applied=writes)
+        return Failure(Unavailable(text, metadata=metadata, advice=SILENT_FOLDER if is_folder else None))
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _ABOVE_A_SIZE in text:
-        return Failure(Invalid(text, reason=Reason.TOO_LARGE, metadata=metadata))
+        return Failure(_too_large(text, metadata))
+    if code is grpc.StatusCode.UNIMPLEMENTED:
+        return Failure(Invalid(text, metadata=metadata, advice=_OLDER_FOLDER if is_folder else _OLDER_NODE))
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:  # too many concurrent calls: the server did not read this one
         return Failure(Overloaded(text, metadata=metadata))
     if code is grpc.StatusCode.PERMISSION_DENIED:
@@ -197,9 +234,22 @@ def _without_details(code: grpc.StatusCode, text: str, *, writes: bool) -> Failu
         return Failure(Denied(text, reason=Reason.UNAUTHENTICATED, metadata=metadata))
     if code is grpc.StatusCode.DATA_LOSS:
         return Failure(Corrupt(text, metadata=metadata), maybe_applied=writes)
-    if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.UNIMPLEMENTED):
+    if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE):
         return Failure(Invalid(text, metadata=metadata))
     return Failure(TallystickError(text, metadata=metadata))
+
+
+def _too_large(text: str, metadata: dict[str, str]) -> Invalid:
+    """Name the limits in place of gRPC's words. The node never sees such a request, so it cannot name the field."""
+    sizes = _SIZES.search(text)
+    if sizes is None or int(sizes[2]) != MAX_REQUEST_BYTES:
+        return Invalid(text, reason=Reason.TOO_LARGE, metadata=metadata)
+    message = (
+        f"the request has {sizes[1]} bytes, but the limit is {size(MAX_REQUEST_BYTES)} for a request, "
+        "and 1 MiB for each mutation in it"
+    )
+    metadata = {**metadata, "field": "request", "limit": sizes[2], "unit": "bytes"}
+    return Invalid(message, reason=Reason.TOO_LARGE, metadata=metadata)
 
 
 def _status(rpc: RpcFailure) -> status_pb2.Status | None:

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import metadata
 
+from tallystick._extras import install_advice
+
 
 @contextmanager
 def requires(extra: str, packages: Mapping[str, tuple[str, str]]) -> Iterator[None]:
@@ -28,10 +30,7 @@ def requires(extra: str, packages: Mapping[str, tuple[str, str]]) -> Iterator[No
     installed = {name: _installed(name) for name in packages}
     found = ", ".join(f"{name} {version or 'is missing'}" for name, version in installed.items())
     working = ", ".join(f"{name} {oldest} to {newest}" for name, (oldest, newest) in packages.items())
-    message = (
-        f"this integration works with {working}; found: {found}. "
-        f"Run `pip install '.[{extra}]'` in a clone of Tallystick, or install one of these versions"
-    )
+    message = f"this integration works with {working}; found: {found}. To install them, {install_advice(extra)}"
     if any(not version or _numbers(version) < _numbers(packages[name][0]) for name, version in installed.items()):
         raise ImportError(message)
     try:

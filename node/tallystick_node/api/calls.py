@@ -17,7 +17,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
-from tallystick.errors import ERROR_DOMAIN, REASONS, Overloaded, TallystickError
+from tallystick.errors import ERROR_DOMAIN, REASONS, Overloaded, TallystickError, sent_metadata
 from tallystick_node.access.guard import Principal
 from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX
 from tallystick_node.access.permissions import Permissions
@@ -112,13 +112,13 @@ def _any(message: ErrorInfo | RetryInfo) -> AnyMessage:
 def status_of(error: TallystickError) -> tuple[int, str, bytes]:
     """Return the gRPC status code, message and serialized `google.rpc.Status` of an error."""
     code = int(REASONS[error.reason].status)
-    message, metadata = error.message, error.metadata
+    message, metadata = error.message, sent_metadata(error)
     status = _status(error, code, message, metadata)
     chars = _TRAILER_BYTES
     while _size(message) + len(status) * 4 // 3 > _TRAILER_BYTES:  # binary trailers are sent in base64
         chars //= 2
         message = _cut(error.message, chars)
-        metadata = {name: _cut(value, chars) for name, value in error.metadata.items()}
+        metadata = {name: _cut(value, chars) for name, value in sent_metadata(error).items()}
         status = _status(error, code, message, metadata)
     return code, message, status
 

@@ -13,6 +13,7 @@ from typing import Final
 import click
 
 import tallystick
+from tallystick._extras import install_advice
 from tallystick._rpc.cancellation import cancel_and_wait
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, failure_for
@@ -36,7 +37,7 @@ def console(connection: Connection, port: int, actor: str, *, no_open: bool, rea
     """
     if importlib.util.find_spec("nicegui") is None:
         raise CliError(
-            "`console` needs the extra [console]", ExitCode.REFUSED, "Run `pip install '.[console]'` in the clone."
+            "`console` needs the extra [console]", ExitCode.REFUSED, f"To install it, {install_advice('console')}."
         )
     with _listen(port) as listener:
         asyncio.run(_serve(connection, listener, actor, open_browser=not no_open, read_only=read_only))

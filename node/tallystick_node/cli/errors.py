@@ -24,14 +24,22 @@ from typing import IO, Any, Final
 
 import click
 
-from tallystick._printable import printable
-from tallystick.errors import Corrupt, Reason, TallystickError, Unavailable, Undecided
+from tallystick._printable import one_line
+from tallystick.errors import REASONS, Corrupt, Reason, TallystickError, Unavailable, Undecided
 from tallystick_node.config.values import ConfigError
 
 NOBODY: Final = (
     "Start nodes (`tallystick dev` runs three on this machine), or name running ones with "
     "--endpoints. `tallystick status` shows which nodes answer, and TLS problems."
 )
+_FOR_COMMANDS: Final = {
+    Reason.UNREACHABLE: NOBODY,
+    Reason.UNDECIDED: "Check whether the change was made before you repeat the command.",
+    Reason.CHECKPOINT_EXISTS: "Choose another name; `tallystick agent checkpoints` lists those that are taken.",
+    Reason.BRANCH_EXISTS: "Choose another name; `tallystick agent branches` lists those that are taken.",
+    Reason.WRONG_KEY: "Give the store's key as TALLYSTICK_STORE_KEY.",
+}
+"""Replaces general advice that names arguments of the Python client."""
 
 
 class ExitCode(IntEnum):
@@ -62,9 +70,9 @@ class CliError(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the message to stderr, and the advice on a line of its own."""
-        click.echo(f"tallystick: {printable(self.message)}", file=file or sys.stderr)
+        click.echo(f"tallystick: {one_line(self.message)}", file=file or sys.stderr)
         if self.advice:
-            click.echo(f"  {printable(self.advice)}", file=file or sys.stderr)
+            click.echo(f"  {one_line(self.advice)}", file=file or sys.stderr)
 
 
 def failure_for(error: TallystickError | ConfigError | OSError) -> CliError:
@@ -77,7 +85,9 @@ def failure_for(error: TallystickError | ConfigError | OSError) -> CliError:
         return CliError(f"{where}{error.strerror or error}", code)
     if "tls" in error.metadata or error.metadata.get("field") == "tls":  # the message says what to do
         return CliError(str(error), _code_of(error))
-    return CliError(str(error), _code_of(error), NOBODY if error.reason == Reason.UNREACHABLE else error.advice)
+    is_general = error.advice == REASONS[error.reason].advice
+    advice = _FOR_COMMANDS.get(error.reason, error.advice) if is_general else error.advice
+    return CliError(str(error), _code_of(error), advice)
 
 
 def _code_of(error: TallystickError) -> ExitCode:

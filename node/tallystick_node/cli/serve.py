@@ -14,6 +14,7 @@ from typing import Final
 import click
 import uvloop
 
+from tallystick._extras import install_advice
 from tallystick_node.cli import logs
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.grpc_log import log_grpc_messages
@@ -65,7 +66,7 @@ def serve(config_file: Path | None, exit_with_parent: int | None, **flags: objec
 
     Give each setting as a flag (--node-id a), an environment variable (TALLYSTICK_NODE_ID=a) or a line of the --config
     file (node_id = "a"). Flags override variables, variables override the file. Without --member, the node is a cluster
-    of its own.
+    of its own. On SIGHUP, the node reads its TLS files again.
     """
     if exit_with_parent is not None:
         _die_with(exit_with_parent)
@@ -91,7 +92,7 @@ def _tracing(config: NodeConfig) -> AbstractContextManager[None]:
     try:
         from tallystick_node.tracing import export_spans
     except ImportError as error:
-        raise ConfigError("otlp_endpoint", "needs OpenTelemetry: run `pip install '.[otel]'` in a clone") from error
+        raise ConfigError("otlp_endpoint", f"needs OpenTelemetry: {install_advice('otel')}") from error
     return export_spans(config, config.otlp_endpoint)
 
 

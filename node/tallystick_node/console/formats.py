@@ -107,7 +107,7 @@ def explain(error: TallystickError) -> str:
     message = line(error.message, limits.TEXT_CHARS).rstrip(".")
     if isinstance(error, Denied):
         has_advice = "tallystick access grant" in message  # ends with a command, so no full stop follows
-        return f"Not allowed: {message}" if has_advice else f"Not allowed: {message}. {error.advice}"
+        return f"Not allowed: {message}" if has_advice else f"Not allowed: {message}. {error.advice}".rstrip()
     advice = error.advice  # these two are for programs
     if isinstance(error, Compacted):
         advice = "Choose a later point."

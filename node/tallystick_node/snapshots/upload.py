@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 
 import grpc
 
+from tallystick._extras import install_advice
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.counters import Refusal, SnapshotCounters
@@ -45,7 +46,7 @@ def _cannot_read_encrypted(node_id: str) -> PeerRefusedError:
     return PeerRefusedError(
         Refusal.OTHER_VERSION,
         f"This node's state is encrypted. To get a copy, node {node_id} needs TLS between the nodes, peer version 1.4, "
-        "and sqlcipher3: run `pip install '.[encryption]'` in a clone.",
+        f"and sqlcipher3: {install_advice('encryption')}.",
     )
 
 

@@ -202,3 +202,12 @@ def test_a_node_that_cannot_start_ends_the_call_at_once() -> None:
     retry.after(MAYBE, now_s=0.0)
     with pytest.raises(errors.Undecided, match="the folder is gone"):  # not `Refused`: nothing would have changed
         retry.after(refused, now_s=0.5)
+
+
+def test_a_lasting_failure_without_a_deadline_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    endless, limited = Retry(float("inf"), Random(1)), Retry(1000.0, Random(1))
+    for now_s in range(100, 200):
+        for retry in (endless, limited):
+            retry.after(NOTHING, now_s)
+        assert len(caplog.records) == (now_s >= 110)
+    assert "no leader" in caplog.text
