@@ -179,7 +179,13 @@ def read_members(raw: object) -> tuple[Member, ...]:
 
 
 def read_identities(raw: object) -> tuple[str, ...]:
-    """Read a list of names of identities or groups."""
+    """Read a list of names of identities or groups.
+
+    In one text, commas separate the names, which may then contain spaces. If it has no commas, spaces separate them.
+    """
+    if isinstance(raw, str):
+        names = [name for name in raw.split(",") if name.strip()]
+        raw = names if len(names) > 1 else raw.replace(",", " ").split()
     return tuple(_read_list(raw, "NAME"))
 
 

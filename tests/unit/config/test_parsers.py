@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tallystick_node.config.loading import load
-from tallystick_node.config.parsers import read_archives, read_members, read_origins
+from tallystick_node.config.parsers import read_archives, read_identities, read_members, read_origins
 from tallystick_node.config.values import Member
 
 
@@ -39,3 +39,12 @@ def test_hosts_and_words_are_the_same_in_any_case() -> None:
     assert (config.advertise_peer, config.log_level) == ("one:1", "debug")
     with pytest.raises(ValueError, match="duplicate endpoint"):
         read_members("a=one:1,one:2 b=ONE:1,two:2")
+
+
+@pytest.mark.parametrize("between", [" ", ",", ", ", " , ", "\n", ",\r\n  "])
+def test_names_take_spaces_or_commas(between: str) -> None:
+    assert read_identities(f"root{between}ann") == read_identities(f" root{between}ann,") == ("root", "ann")
+
+
+def test_a_name_may_have_spaces_in_a_list_or_between_commas() -> None:
+    assert read_identities("Ann Lee, root") == read_identities(["Ann Lee", "root"]) == ("Ann Lee", "root")
