@@ -36,7 +36,14 @@ from tallystick_node.storage.encryption.databases import convert_database, datab
 from tallystick_node.storage.encryption.keyring import KEYRING_NAME, OLD_SUFFIX
 from tallystick_node.storage.errors import StorageError, WrongDataFolderError
 from tallystick_node.storage.files import RealFiles
-from tallystick_node.storage.identity import IDENTITY_NAME, LOCK_NAME, bind_folder, lock_folder
+from tallystick_node.storage.identity import (
+    IDENTITY_NAME,
+    LOCK_NAME,
+    REFUSED_PIN_NAME,
+    RESTORING_NAME,
+    bind_folder,
+    lock_folder,
+)
 from tallystick_node.storage.journal.conversion import convert_journal
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.replaced_folder import is_of_audit
@@ -45,13 +52,13 @@ from tallystick_node.storage.state.install import STATE_NAME
 from tallystick_node.storage.state.sql_schema import open_sql
 from tallystick_node.storage.state.verify import verify
 
-UNFINISHED_NAME: Final = "restoring"
+UNFINISHED_NAME: Final = RESTORING_NAME
 NAMESPACE: Final = "default"
 ACTOR: Final = "restore"
 
 _MADE_FILES: Final = (STATE_NAME, KEYRING_NAME, KEYRING_NAME + OLD_SUFFIX, f"{IDENTITY_NAME}.new")
 _MADE_FOLDERS: Final = (JOURNAL_NAME, DOCUMENTS_FOLDER, UNFINISHED_NAME)
-_NOT_DATA: Final = frozenset({LOCK_NAME, "lost+found"})
+_NOT_DATA: Final = frozenset({LOCK_NAME, REFUSED_PIN_NAME, "lost+found"})
 _DIGEST_BYTES: Final = 4
 _WRITERS_BEYOND: Final = 2**41
 _DOCUMENTS_PAGE: Final = 500

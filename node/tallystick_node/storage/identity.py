@@ -41,7 +41,11 @@ FOLDER_NODE_ID: Final = "local"
 """Node id of the only node of a store in a folder."""
 
 _UNFINISHED_NAME: Final = IDENTITY_NAME + ".new"
-_NOT_DATA: Final = frozenset({LOCK_NAME, _UNFINISHED_NAME, "lost+found"})
+REFUSED_PIN_NAME: Final = "refused-pin.json"
+"""Says that a hardware token has refused a PIN. It may be written before the folder has an identity."""
+RESTORING_NAME: Final = "restoring"
+"""The folder in which a restore makes its files. It is removed last."""
+_NOT_DATA: Final = frozenset({LOCK_NAME, REFUSED_PIN_NAME, _UNFINISHED_NAME, "lost+found"})
 _MAX_LOCK_BYTES: Final = 32
 
 
@@ -169,6 +173,8 @@ def _lock(folder: Path) -> int:
 def _check_empty(files: RealFiles, folder: Path) -> None:
     names = (name for name in files.list_names(folder) if name not in _NOT_DATA)
     data = [name for name in names if not is_of_replacement(name) and not is_of_audit(name)]
+    if RESTORING_NAME in data:
+        raise WrongDataFolderError(f"a restore into {folder} was interrupted: run the same `tallystick restore` again")
     if data:
         raise WrongDataFolderError(
             f"{folder} contains {data[0]} but no {IDENTITY_NAME}, so it is unknown to which node the "

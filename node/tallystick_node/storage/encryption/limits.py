@@ -16,6 +16,9 @@ KEY_SERVICE_S: Final = 60.0
 KEY_REQUEST_S: Final = 10.0
 """Time limit of one request to Vault or AWS KMS, for connecting and for the answer."""
 
+TOKEN_CHECK_S: Final = 3600.0
+"""Longest time between two renewals of a periodic token for Vault; a quarter of its period, if that is shorter."""
+
 KEY_FILE_BYTES: Final = 64 * 1024
 """A file with a master key or a recovery key, and the header of an encrypted backup, archive or export."""
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
-from tallystick._keys import Cipher, derive, parse_key
+from tallystick._keys import Cipher, derive, looks_like_password, parse_key
 from tallystick.errors import Invalid
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES
+
+log: Final = logging.getLogger(__name__)
 
 
 class MasterKey(Protocol):
@@ -58,9 +61,15 @@ def read_key_file(path: Path) -> bytes:
 
 def _local_key(given: str | bytes, where: str) -> LocalKey:
     try:
-        return LocalKey(parse_key(given))
+        key = LocalKey(parse_key(given))
     except ValueError as error:
         raise KeyUnavailableError(f"{where} contains no master key: {error}") from None
+    if looks_like_password(given):  # data may depend on it already, so it isn't refused
+        log.warning(
+            "a master key looks like a password, which can be guessed: change to a random one of `tallystick keys new`",
+            extra={"event": "weak_master_key", "key": key.name},
+        )
+    return key
 
 
 def _from_file(location: str, _environment: Mapping[str, str]) -> MasterKey:

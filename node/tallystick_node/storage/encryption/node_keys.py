@@ -1,7 +1,8 @@
-"""The keys of a node's process. The key service is used once, when they are opened, and never while the node runs."""
+"""The keys of a node's process. The master key is used once, when they are opened, and never while the node runs."""
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -10,6 +11,9 @@ from tallystick_node.storage.encryption.conversion import has_copy_of_keyring, s
 from tallystick_node.storage.encryption.database_keys import check_sqlcipher
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.folder import check_files, check_unchanged, find_keyring
+from tallystick_node.storage.encryption.key_services.pkcs11_token import Pkcs11Key
+from tallystick_node.storage.encryption.key_services.refused_pins import RefusedPins
+from tallystick_node.storage.encryption.key_services.vault_transit import VaultTransitKey
 from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
 from tallystick_node.storage.encryption.master_keys import MasterKey
 
@@ -45,7 +49,7 @@ class MasterKeys:
 class NodeKeys:
     """The open keyring of a folder, and new keyrings for a folder that has none, or is emptied by a replacement.
 
-    Creating it blocks while the key service is asked, and changes no file.
+    Creating it blocks while the key service is asked, and changes no file but the note of a refused PIN.
 
     Raises:
         KeysError: a key is wrong or unavailable, or the keyring doesn't belong to the folder.
@@ -54,11 +58,20 @@ class NodeKeys:
 
     def __init__(self, folder: Path, masters: MasterKeys, now: datetime) -> None:
         check_sqlcipher()
+        for master in masters.opening:
+            if isinstance(master, Pkcs11Key):
+                master.refused_pins = RefusedPins(folder)
         self._folder = folder
+        self._master = masters.master
         self._stored = find_keyring(folder)
         self._keyring = None if self._stored is None else _renewed(self._stored, masters, now)
         check_files(folder, self._stored)
         self._unused = [Keyring.new(masters.wrapping, now) for _ in range(2 if self._stored is None else 1)]
+
+    def keep_access(self, stopped: threading.Event) -> None:
+        """Keep the token that the next start needs for the key service from expiring, on a thread, until `stopped`."""
+        if isinstance(self._master, VaultTransitKey):
+            threading.Thread(target=self._master.token.keep_alive, args=(stopped,), name="vault", daemon=True).start()
 
     def existing(self) -> Keyring | None:
         """Return the keyring of the locked folder, or None if it has none. Write it first if it was renewed."""
@@ -85,7 +98,12 @@ class NodeKeys:
 
 
 def _renewed(stored: StoredKeyring, masters: MasterKeys, now: datetime) -> Keyring:
-    keyring = stored.open(masters.opening)
+    try:
+        keyring = stored.open(masters.opening)
+    except WrongKeyError as error:
+        if masters.old is not None or masters.recovery is None:  # a store in a folder has other settings
+            raise
+        raise WrongKeyError(f"{error}. To change the master key, give the former one as encryption_old_key") from None
     if not masters.would_drop_recovery(stored):
         if masters.old is not None and not _opens(masters.master, stored):
             keyring = keyring.rewrapped(masters.wrapping)  # it may have the former name: a moved alias, another server

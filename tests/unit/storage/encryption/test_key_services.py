@@ -6,9 +6,11 @@ import os
 import secrets
 import socket
 import sys
+import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
@@ -17,9 +19,10 @@ from tallystick.testing.ports import FreeAddresses
 from tallystick_node.storage.encryption import limits
 from tallystick_node.storage.encryption.errors import KeyUnavailableError, WrongKeyError
 from tallystick_node.storage.encryption.key_services import service_key
-from tallystick_node.storage.encryption.key_services.pkcs11_token import _read_pin
-from tallystick_node.storage.encryption.master_keys import open_master_key
+from tallystick_node.storage.encryption.key_services.pkcs11_token import Pkcs11Key, _read_pin
+from tallystick_node.storage.encryption.master_keys import LocalKey, open_master_key
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
+from tallystick_node.storage.identity import open_identity
 from tests.support.key_services import aws, aws_server, softhsm, vault  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.slow
@@ -216,7 +219,7 @@ def test_files_with_a_token_or_pin_are_read_as_shells_save_them(vault, transit, 
     key = open_master_key(f"vault:{transit}/one?address={vault.url}&token_file={tmp_path / 'token'}", {})
     assert key.unwrap(key.wrap(KEY)) == KEY and not pauses
     (tmp_path / "pin").write_bytes("my p\u00efn \r\n  ".encode(encoding))
-    assert _read_pin(f"file:{tmp_path / 'pin'}", {}) == "my p\u00efn"
+    assert _read_pin(f"file:{tmp_path / 'pin'}", {})[0] == "my p\u00efn"
 
 
 def test_a_wrong_pin_is_tried_once(softhsm, pauses, monkeypatch):
@@ -252,3 +255,62 @@ def test_a_missing_library_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "hvac", None)
     with pytest.raises(ValueError, match=r"pip install '\.\[vault\]'"):
         open_master_key("vault:transit/one?address=http://127.0.0.1:1", {"VAULT_TOKEN": "token"})
+
+
+def start_with_pin(softhsm, folder, source, environment=None):
+    uri = f"pkcs11:token={quote(softhsm.label)};object=of-starts?module-path={softhsm.library}&pin-source={source}"
+    return NodeKeys(folder, MasterKeys(open_master_key(uri, environment or {})), datetime.now(UTC))
+
+
+def test_a_later_start_tries_a_refused_pin_only_after_its_file_has_changed(softhsm, tmp_path):
+    softhsm.new_key("of-starts")
+    folder, pin = tmp_path / "data", tmp_path / "pin"
+    pin.write_text("not-this-pin")
+    with pytest.raises(KeyUnavailableError, match=r"PIN is wrong$"):
+        start_with_pin(softhsm, folder, f"file:{pin}")
+    assert not any("not-this-pin" in each.read_text() for each in folder.iterdir())
+    open_identity(folder, cluster_id="c", node_id="a").close()  # the note does not count as data
+
+    written = pin.stat()
+    pin.write_text(softhsm.pin)  # a login would succeed, so a refusal shows that none is tried
+    os.utime(pin, ns=(written.st_atime_ns, written.st_mtime_ns))
+    with pytest.raises(KeyUnavailableError, match="earlier start"):
+        start_with_pin(softhsm, folder, f"file:{pin}")
+    os.utime(pin, ns=(written.st_atime_ns, written.st_mtime_ns + 10**9))
+    start_with_pin(softhsm, folder, f"file:{pin}")
+    assert not (folder / "refused-pin.json").exists()
+
+    with pytest.raises(KeyUnavailableError, match=r"PIN is wrong$"):
+        start_with_pin(softhsm, folder, "env:PIN", {"PIN": "not-this-pin"})
+    start_with_pin(softhsm, folder, "env:PIN", {"PIN": softhsm.pin})
+
+
+def test_a_refused_pin_in_a_variable_does_not_get_the_last_try_of_a_token(softhsm, tmp_path, monkeypatch):
+    with pytest.raises(KeyUnavailableError, match=r"PIN is wrong$"):
+        start_with_pin(softhsm, tmp_path, "env:PIN", {"PIN": "not-this-pin"})
+    almost_locked = SimpleNamespace(flags=sys.modules["pkcs11"].TokenFlag.USER_PIN_FINAL_TRY)  # SoftHSM2 never locks
+    monkeypatch.setattr(Pkcs11Key, "_token", lambda _: almost_locked)
+    with pytest.raises(KeyUnavailableError, match="locks after one more"):
+        start_with_pin(softhsm, tmp_path, "env:PIN", {"PIN": "not-this-pin"})
+
+
+def test_a_periodic_token_is_renewed_and_one_that_expires_is_logged(vault, transit, caplog):
+    def kept_alive(**options):
+        token = vault.call("POST", "auth/token/create", {"policies": ["default"], **options})["auth"]["client_token"]
+        (stopped := threading.Event()).set()
+        in_vault(vault, f"{transit}/one", token).token.keep_alive(stopped)
+        return vault.call("POST", "auth/token/lookup", {"token": token})["data"]
+
+    assert kept_alive(period="1h")["last_renewal_time"] and not caplog.records
+    expiring = kept_alive(ttl="1h")
+    assert "last_renewal_time" not in expiring
+    assert [(each.event, each.expires) for each in caplog.records] == [("vault_token_expires", expiring["expire_time"])]
+    assert "last_renewal_time" not in kept_alive(period="1h", no_default_policy=True, policies=["none"])
+    assert caplog.records[-1].event == "vault_token_not_renewed"
+
+
+def test_a_forgotten_old_key_is_named(tmp_path):
+    old, new, recovery = (LocalKey(os.urandom(32)) for _ in range(3))
+    NodeKeys(tmp_path, MasterKeys(old, recovery), datetime.now(UTC)).create()
+    with pytest.raises(WrongKeyError, match="encryption_old_key"):
+        NodeKeys(tmp_path, MasterKeys(new, recovery), datetime.now(UTC))

@@ -17,6 +17,7 @@ from tallystick._key_services import ServiceDownError, ServiceRefusedError, impo
 from tallystick._keys import KEY_BYTES, NONCE_BYTES
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
+from tallystick_node.storage.encryption.key_services.refused_pins import RefusedPins
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, read_options
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES
 
@@ -28,15 +29,23 @@ _OUTAGES: Final = frozenset(
 _ADVICE: Final = {
     "PinIncorrect": "the PIN is wrong",
     "PinLocked": "the PIN is locked",
+    "MechanismInvalid": "the token has no AES-GCM for this key",
+    "MechanismParamInvalid": "the token must accept AES-GCM with a nonce that the caller chooses",
     "NoSuchKey": "the token has no such AES key",
     "MultipleObjectsReturned": "several keys match; add `id` to the URI",
 }
+_WRONG_PIN: Final = frozenset({"PinIncorrect", "PinInvalid", "PinLenRange"})
+_IN_VARIABLE: Final = "variable"
+"""The version of every PIN in a variable, since nothing but the PIN itself would show that it has changed."""
 _LOCK: Final = threading.Lock()
 """A login holds for all sessions of a process, and the end of one session ends it."""
 
 
 class Pkcs11Key(ServiceKey):
     """It logs in for each operation, and never repeats a wrong PIN, since tokens lock after a few.
+
+    Attributes:
+        refused_pins: the refusals of earlier processes. A node sets it; a command that a person repeats has none.
 
     Raises:
         ValueError: the URI has another form.
@@ -55,9 +64,10 @@ class Pkcs11Key(ServiceKey):
             raise ValueError("must name an AES key: type=secret-key")
         self.name = "pkcs11:" + ";".join(f"{name}={value}" for name, value in sorted(self._attributes.items()))
         self._module = unquote(options["module-path"])
-        self._pin = _read_pin(unquote(options["pin-source"]), environment)
+        self._pin, self._pin_version = _read_pin(unquote(options["pin-source"]), environment)
         self._pkcs11 = import_extra("pkcs11", "pkcs11")
         self._pin_failure: str | None = None
+        self.refused_pins: RefusedPins | None = None
 
     def _encrypt(self, key: bytes) -> bytes:
         return self._with_key(functools.partial(self._encrypted, key))
@@ -94,7 +104,8 @@ class Pkcs11Key(ServiceKey):
         label = unquote(names["object"]) if "object" in names else None
         key_id = unquote_to_bytes(names["id"]) if "id" in names else None
         try:
-            with _LOCK, self._token().open(user_pin=self._pin) as session:
+            with _LOCK, self._log_in() as session:
+                self._record_refusal(None)
                 return use(session.get_key(pkcs11.ObjectClass.SECRET_KEY, pkcs11.KeyType.AES, label, key_id))
         except pkcs11.PKCS11Error as error:
             kind = type(error).__name__
@@ -102,7 +113,29 @@ class Pkcs11Key(ServiceKey):
             raise ServiceDownError(f"the token does not answer ({kind})")
         message = _ADVICE.get(kind, f"the token refused AES-GCM with this key, or the login ({kind})")
         self._pin_failure = message if kind.startswith("Pin") else None
+        if kind in _WRONG_PIN:
+            self._record_refusal(self._pin_version)
         raise ServiceRefusedError(message)
+
+    def _log_in(self) -> Any:
+        """Open a session, unless the PIN is known to be wrong, or may be wrong and would lock the token."""
+        token, pins = self._token(), self.refused_pins
+        if pins is not None and pins.get(self.name) == self._pin_version:
+            if self._pin_version != _IN_VARIABLE:
+                raise ServiceRefusedError(
+                    "the PIN is wrong: the token refused it at an earlier start, and it isn't tried again until its "
+                    "file changes. Correct the file, or `touch` it if the token has this PIN now"
+                )
+            if token.flags & self._pkcs11.TokenFlag.USER_PIN_FINAL_TRY:
+                raise ServiceRefusedError(
+                    f"the token refused the PIN at an earlier start, and locks after one more wrong PIN. Correct the "
+                    f"variable, and delete {pins.path}"
+                )
+        return token.open(user_pin=self._pin)
+
+    def _record_refusal(self, version: str | None) -> None:
+        if self.refused_pins is not None:
+            self.refused_pins.set(self.name, version)
 
     def _token(self) -> Any:
         try:
@@ -129,17 +162,20 @@ class Pkcs11Key(ServiceKey):
         return is_usable and all(texts[name].strip() == value for name, value in wanted.items())
 
 
-def _read_pin(source: str, environment: Mapping[str, str]) -> str:
-    """Return the PIN. Messages don't show the source, which may be the PIN itself by mistake."""
+def _read_pin(source: str, environment: Mapping[str, str]) -> tuple[str, str]:
+    """Return the PIN and the version of its source. Messages don't show the source, which may be the PIN by mistake."""
+    version = _IN_VARIABLE
     if source.startswith("env:"):
         pin = environment.get(source.removeprefix("env:"), "")
     else:
         path = urlsplit(source).path if source.startswith("file://") else source.removeprefix("file:")
         try:
             with Path(path).expanduser().open("rb") as file:
+                status = os.fstat(file.fileno())
+                version = f"{status.st_ino}:{status.st_mtime_ns}"
                 pin = decode_text(file.read(KEY_FILE_BYTES)).strip()  # a misread PIN counts towards the token's lock
         except (OSError, ValueError, RuntimeError):
             pin = ""
     if not (pin := pin.rstrip("\r\n")):
         raise KeyUnavailableError("the file or variable that `pin-source` names is missing, unreadable or empty")
-    return pin
+    return pin, version

@@ -9,6 +9,7 @@ from typing import Final
 
 from tallystick._key_services import VAULT_PATH, ServiceRefusedError, VaultAnswer, VaultService
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, split_location
+from tallystick_node.storage.encryption.key_services.vault_token import VaultToken
 from tallystick_node.storage.encryption.limits import KEY_REQUEST_S
 
 _WRONG_KEY: Final = ("message authentication failed", "invalid ciphertext", "decryption error")
@@ -38,6 +39,7 @@ class VaultTransitKey(ServiceKey):
             namespace=options.get("namespace"),
             environment=environment,
         )
+        self.token = VaultToken(self._service)
 
     def _encrypt(self, key: bytes) -> bytes:
         # Encrypting would create a key whose name is misspelled, if the token may. Decrypting doesn't.
