@@ -38,6 +38,8 @@ MEANINGS: Final = {
     "audit_not_deleted": "An old file of the audit log cannot be deleted (`why`): the log exceeds `audit_kept_bytes`",
     "audit_works": "The audit log is written again after `audit_failed`",
     "call_failed": "A bug: the caller got `INTERNAL`; the line has the traceback. Please report it",
+    "calls_refused": "`limit` (`max_concurrent_calls`) is reached; each open watch counts as a call. Logged once a "
+    "minute; `refused` counts the calls since the start",
     "certificate_alarm": "A certificate of this node has expired, expires soon or lacks its name: `alarm`",
     "checkpoint_failed": "The operating system refused to sync the state (`why`); retried every 2 s",
     "clock_alarm_ended": "The clock alarm `alarm` has ended",

@@ -14,7 +14,6 @@ from typing import Final, NoReturn
 
 import grpc
 
-from tallystick._pem import read_pem
 from tallystick._shield import shield
 from tallystick.errors import NoLeader
 from tallystick.peer.v1.peer_pb2 import RaftMessage
@@ -22,7 +21,7 @@ from tallystick_node.api.call_frames import FramesAddress, server_context
 from tallystick_node.api.server import ServerTLS
 from tallystick_node.assembly import NodeParts
 from tallystick_node.config.parsers import split_address
-from tallystick_node.config.values import NodeConfig, TLSConfig
+from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica_digests import ReplicaDivergedError
 from tallystick_node.consensus.settings import Tuning
@@ -33,6 +32,7 @@ from tallystick_node.joining.empty_node import EmptyNode, Start
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, listen
 from tallystick_node.peers.identity import LogEnd
+from tallystick_node.peers.node_tls import NodeTLS
 from tallystick_node.peers.refusals import OtherMethods
 from tallystick_node.storage.errors import DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.quarantine import check_not_quarantined, quarantine
@@ -65,6 +65,9 @@ class Node:
         """Fails with an error that other parts than consensus report and that must stop the node."""
         self._parts = NodeParts(config, host, tuning, data, self._fail, self._look_if_removed, founders)
         self.maintenance = self._parts.maintenance
+        self._tls: NodeTLS | None = None
+        if config.tls is not None and self._parts.credentials is not None:
+            self._tls = NodeTLS(config.node_id, config.tls, self._parts.credentials, self._parts.certificates)
 
     @property
     def is_leader(self) -> bool:
@@ -92,6 +95,11 @@ class Node:
         """Make `run` transfer leadership, finish the running calls and return."""
         self._stopping.set()
 
+    def reload_tls(self) -> None:
+        """Read the TLS files again, if the node has any. It keeps the old ones if the new ones are bad."""
+        if self._tls is not None:
+            self._tls.reload()
+
     async def run(self) -> None:
         """Serve until `stop` is called. Raise any error after which the node must not continue."""
         audit = self._parts.audit
@@ -106,11 +114,12 @@ class Node:
     async def _serve(self) -> None:
         config = self._config
         await self._parts.clients.start(
-            config.client_address, _client_tls(config.tls), _client_frames(config), config.token_address
+            config.client_address, _client_tls(self._tls), _client_frames(config, self._tls), config.token_address
         )
         peer_server = await self._start_peer_server()
         if self._parts.web is not None and self._config.http_address is not None:
-            await self._parts.web.start(self._config.http_address, self._config.tls)
+            reload = None if self._tls is None else self._tls.parts
+            await self._parts.web.start(self._config.http_address, self._config.tls, reload)
         log.info("node started", extra={"event": "node_started", "node_id": self._config.node_id})
         if self._parts.replica.members.get(self._config.node_id) is None and not self._config.auto_join:
             log.info("waiting to be added to the cluster", extra={"event": "waiting_to_join"})
@@ -329,19 +338,19 @@ async def open_node(
             await asyncio.to_thread(data.database.checkpoint)
 
 
-def _client_tls(tls: TLSConfig | None) -> ServerTLS | None:
+def _client_tls(tls: NodeTLS | None) -> ServerTLS | None:
     if tls is None:
         return None
-    return ServerTLS(read_pem(tls.ca), read_pem(tls.cert), read_pem(tls.key))
+    return ServerTLS(tls.for_clients(needs_certificate=True), tls.for_clients(needs_certificate=False))
 
 
-def _client_frames(config: NodeConfig) -> FramesAddress | None:
+def _client_frames(config: NodeConfig, tls: NodeTLS | None) -> FramesAddress | None:
     """Return the address for client calls over plain TCP, or None if that is off."""
     if config.client_frames_address is None:
         return None
     host, port = split_address(config.client_frames_address, lowest_port=0)
     advertised = config.advertise_client_frames or ""
-    if config.tls is None:
+    if config.tls is None or tls is None:
         return FramesAddress(host, port, advertised)
     context = server_context(config.tls.ca, config.tls.cert, config.tls.key)
-    return FramesAddress(host, port, advertised, context) if context is not None else None
+    return FramesAddress(host, port, advertised, tls.follow_for_clients(context)) if context is not None else None

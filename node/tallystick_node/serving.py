@@ -25,6 +25,7 @@ from tallystick_node.ports import wait_for_port
 from tallystick_node.real_host import RealHost
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
+from tallystick_node.system import raise_open_files_limit
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ async def serve(
     host: Host | None = None,
     master_keys: Callable[[], MasterKeys] | None = None,
 ) -> None:
-    """Run a node until SIGTERM or SIGINT.
+    """Run a node until SIGTERM or SIGINT. On SIGHUP it reads its TLS files again.
 
     Args:
         on_open: called with the node before it serves.
@@ -50,12 +51,14 @@ async def serve(
         StorageError: the data folder belongs to another node, is in use, is damaged, or needs another key.
         PortInUse: another process listens on one of the addresses.
     """
+    raise_open_files_limit()
+    signals, runs_again, ended = _Signals(), True, threading.Event()
+    signals.listen_for_reload()
     frames = (config.client_frames_address, config.peer_frames_address)
     others = (config.http_address, config.health_address, config.token_address)
     for address in (config.client_address, config.peer_address, *others, *frames):
         if address is not None and not address.endswith(":0") and not address.startswith("unix:"):  # port 0: any
             await wait_for_port(address)
-    signals, runs_again = _Signals(), True
     compacted: dict[str, CompactFilesResponse] = {}
     if config.auto_join or master_keys is not None:
         signals.listen()
@@ -63,6 +66,8 @@ async def serve(
         async with _health_checks(config, signals):
             machine = host or RealHost([config.encryption_key, config.encryption_old_key])
             keys = None if master_keys is None else await _open_keys(config, machine, master_keys, signals.came)
+            if keys is not None:
+                keys.keep_access(ended)
             while runs_again and not signals.came.is_set():
                 encryption = PLAIN
                 if keys is not None:  # on a thread, so that health checks are answered
@@ -83,6 +88,7 @@ async def serve(
     except StoppedWaitingError:
         return
     finally:
+        ended.set()
         signals.ignore()
 
 
@@ -154,7 +160,7 @@ def _spare_the_collector() -> None:
 
 
 class _Signals:
-    """Stops the running node on SIGTERM or SIGINT.
+    """Stops the running node on SIGTERM or SIGINT, and reloads its TLS files on SIGHUP.
 
     `loop.add_signal_handler` would not do: closing the loop restores the default handlers, and a second SIGTERM before
     the exit would then kill a process that had stopped cleanly.
@@ -170,6 +176,16 @@ class _Signals:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda _number, _frame: loop.call_soon_threadsafe(self._take))
 
+    def listen_for_reload(self) -> None:
+        """Pass SIGHUP to the running node. One that is still starting will read the files anyway."""
+        loop = asyncio.get_running_loop()
+
+        def on_signal(_number: int, _frame: object) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed, and the process about to exit
+                loop.call_soon_threadsafe(self._reload)
+
+        signal.signal(signal.SIGHUP, on_signal)
+
     def stop_node(self, node: Node) -> None:
         """Stop this node on a signal, or at once if a signal came before."""
         self.node = node
@@ -179,8 +195,12 @@ class _Signals:
 
     def ignore(self) -> None:
         """Ignore further signals until the process exits."""
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
+
+    def _reload(self) -> None:
+        if self.node is not None:
+            self.node.reload_tls()
 
     def _take(self) -> None:
         self.came.set()

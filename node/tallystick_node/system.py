@@ -28,6 +28,10 @@ _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_DUMPABLE: Final = 4
 _PARENT_POLL_S: Final = 0.2
 _OOM_SCORE: Final = "500"
+_OPEN_FILES: Final = (1_048_576, 65_536, 10_240)
+"""Limits to try in turn. On macOS the hard limit is infinite, but the kernel refuses a soft one that is too high."""
+_OWN_FILES: Final = 512
+"""Open files that are kept free of clients' connections: for the journal, databases, and links to other nodes."""
 
 _hardened: Final = threading.Event()
 
@@ -71,6 +75,29 @@ def harden_process() -> None:
     if IS_LINUX:  # the limit alone does not hold if `core_pattern` names a program
         _prctl("PR_SET_DUMPABLE", _PR_SET_DUMPABLE, 0)
     _hardened.set()
+
+
+def raise_open_files_limit() -> None:
+    """Raise the soft limit of open files to the hard one. Shells and containers often set it to 1,024."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for most in _OPEN_FILES:
+        wanted = most if hard == resource.RLIM_INFINITY else min(most, hard)
+        if soft == resource.RLIM_INFINITY or soft >= wanted:
+            return
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+
+
+def connection_limit() -> int:
+    """Return how many gRPC connections of clients this process can accept, and still open files of its own."""
+    import resource
+
+    soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    files = _OPEN_FILES[0] if soft == resource.RLIM_INFINITY else min(soft, _OPEN_FILES[0])
+    return files - min(_OWN_FILES, files // 2)
 
 
 def is_hardened() -> bool:

@@ -12,6 +12,8 @@ only to extreme load.
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn
 
@@ -20,8 +22,9 @@ import grpc
 from tallystick.errors import Overloaded
 from tallystick_node.api.calls import Context, abort
 
-GRPC_FACTOR: Final = 2
-"""gRPC's own limit, as a multiple of this one."""
+log = logging.getLogger(__name__)
+
+_LOG_EVERY_S: Final = 60.0
 
 _ALWAYS: Final = ("/grpc.health.v1.Health/", "/tallystick.v1.ClusterService/", "/tallystick.v1.CallService/")
 
@@ -39,6 +42,7 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
         self._calls = 0
         self.clients = 0
         self.refused = 0
+        self._logged_s = -math.inf
 
     async def intercept_service(
         self,
@@ -79,9 +83,19 @@ class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is 
         self._calls -= 1
 
     def refusal(self) -> Overloaded:
-        """Count a refused call, and return its error."""
+        """Count a refused call, and return its error. Clients retry silently, so refusals are logged once a minute."""
         self.refused += 1
-        return Overloaded(f"this node already serves {self._max_calls} calls, the maximum (max_concurrent_calls)")
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._logged_s + _LOG_EVERY_S:
+            self._logged_s = now_s
+            log.warning(
+                "calls are refused, since max_concurrent_calls is reached; each open watch counts as a call",
+                extra={"event": "calls_refused", "limit": self._max_calls, "refused": self.refused},
+            )
+        return Overloaded(
+            f"this node already serves {self._max_calls} calls, the maximum (max_concurrent_calls)",
+            advice="Make fewer calls at once, or raise that setting. Each open watch counts as a call.",
+        )
 
     async def _refuse(self, _request: object, context: Context) -> NoReturn:
         await abort(context, self.refusal())

@@ -56,7 +56,7 @@ from tallystick_node.api.backups import BackupServicer
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.call_dispatch import Methods
 from tallystick_node.api.call_frames import CallPort, FramesAddress
-from tallystick_node.api.call_limit import GRPC_FACTOR, CallLimit
+from tallystick_node.api.call_limit import CallLimit
 from tallystick_node.api.call_methods import Together
 from tallystick_node.api.call_stream import CallServicer
 from tallystick_node.api.causality import CausalityServicer
@@ -74,6 +74,7 @@ from tallystick_node.api.schemas import SchemaServicer
 from tallystick_node.api.steps import StepServicer
 from tallystick_node.api.teams import TeamServicer
 from tallystick_node.host import Host
+from tallystick_node.system import connection_limit
 
 MAX_REQUEST_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of a request. gRPC refuses a larger one as RESOURCE_EXHAUSTED before it is read."""
@@ -100,7 +101,7 @@ _MAINTENANCE: Final = maintenance_pb2.DESCRIPTOR.services_by_name["MaintenanceSe
 _MEMBER: Final = cluster_pb2.DESCRIPTOR.services_by_name["MemberService"].full_name
 
 PENDING_CALLS: Final = 10_000
-"""Calls that may wait until this node accepts them. gRPC resets further ones without a reason."""
+"""Calls that may wait until this node accepts or refuses them. gRPC resets further ones without a reason."""
 
 _OPTIONS: Final = (
     ("grpc.server.max_pending_requests", PENDING_CALLS),
@@ -117,11 +118,10 @@ _OPTIONS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ServerTLS:
-    """TLS files in PEM format. `ca` is the CA of client certificates."""
+    """Credentials of the port that demands client certificates, and of the one for tokens."""
 
-    ca: bytes
-    cert: bytes
-    key: bytes
+    for_certificates: grpc.ServerCredentials
+    for_tokens: grpc.ServerCredentials
 
 
 class ClientServer:
@@ -154,7 +154,10 @@ class ClientServer:
         guard = guard or _without_rules()
         limit = self.limit = CallLimit(max_concurrent_calls)
         self._server = host.make_server(
-            _OPTIONS, max_concurrent_calls=max_concurrent_calls * GRPC_FACTOR, interceptors=(*interceptors, limit)
+            (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connection_limit())),
+            # gRPC also counts the calls that are being refused, and gives no reason when it refuses one itself.
+            max_concurrent_calls=2 * max_concurrent_calls + PENDING_CALLS,
+            interceptors=(*interceptors, limit),
         )
         guarded = GuardedMethods(self._server, guard)
         server = cast("grpc.aio.Server", guarded)  # has the methods that the generated code calls
@@ -211,14 +214,14 @@ class ClientServer:
         if erasures is not None:
             erasure_pb2_grpc.add_ErasureServiceServicer_to_server(erasures, server)
             services.append(_ERASURES)
-        self._services = tuple(services)
-        """Names for health checks."""
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         self._port = CallPort(host.random_bytes)
         self._calls = CallServicer(Methods(guarded.unary, guarded.together(together), limit), self._port, guard)
         calls_pb2_grpc.add_CallServiceServicer_to_server(self._calls, self._server)
         services.append(calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name)
+        self._services = tuple(services)
+        """Names for health checks."""
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(services), server)
 
     async def start(
@@ -233,16 +236,13 @@ class ClientServer:
         if token_address is not None:
             if tls is None:
                 raise ValueError("token_address needs TLS")
-            self._server.add_secure_port(token_address, grpc.ssl_server_credentials([(tls.key, tls.cert)]))
+            self._server.add_secure_port(token_address, tls.for_tokens)
         if frames is not None:
             await self._port.start(frames)
         if tls is None:
             self._server.add_insecure_port(address)
         else:
-            credentials = grpc.ssl_server_credentials(
-                [(tls.key, tls.cert)], root_certificates=tls.ca, require_client_auth=True
-            )
-            self._server.add_secure_port(address, credentials)
+            self._server.add_secure_port(address, tls.for_certificates)
         await self._server.start()
 
     async def set_serving(self, is_serving: bool) -> None:

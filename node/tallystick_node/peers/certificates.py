@@ -1,6 +1,6 @@
 """Alarms for this node's certificates: expired, about to expire, or without the node's name.
 
-A node reads its certificates only at startup, so an alarm ends with a restart.
+A node reads its certificates at its start and on SIGHUP, so an alarm ends only with one of these.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ class Certificates:
         self, node_id: str, tls: TLSConfig | None, unix_ms: Callable[[], int], has_peers: Callable[[], bool]
     ) -> None:
         self._all = [] if tls is None else list(_read_all(node_id, tls))
+        self._node_id = node_id
         self._unix_ms = unix_ms
         self._has_peers = has_peers
         self._logged: frozenset[str] = frozenset()
@@ -76,6 +77,19 @@ class Certificates:
         now_ms, has_peers = self._unix_ms(), self._has_peers()
         return {alarm: why for each in self._all for alarm, why in _alarms(each, now_ms, has_peers=has_peers)}
 
+    def load(self, tls: TLSConfig) -> list[_Certificate]:
+        """Read the files again, for `use`. Raises ValueError if one is not valid now, unless the old one wasn't."""
+        found, active = list(_read_all(self._node_id, tls)), self.alarms()
+        for each in found:
+            for alarm, why in _alarms(each, self._unix_ms(), has_peers=self._has_peers()):
+                if alarm not in active and not alarm.startswith(EXPIRES):
+                    raise ValueError(why)
+        return found
+
+    def use(self, loaded: list[_Certificate]) -> None:
+        """Base the alarms on these certificates from now on."""
+        self._all = loaded
+
     def log_new_alarms(self) -> None:
         """Log each alarm when it begins."""
         alarms = self.alarms()
@@ -86,7 +100,7 @@ class Certificates:
 
 
 def _alarms(each: _Certificate, now_ms: int, *, has_peers: bool) -> Iterator[tuple[str, str]]:
-    advice = "Install a new one and restart the node"
+    advice = "Install a new one, and send the node SIGHUP or restart it"
     if now_ms >= each.ends_ms:
         yield f"{EXPIRED}:{each.setting}", f"{each.path} expired on {_date(each.ends_ms)}. {advice}"
     elif now_ms < each.begins_ms:

@@ -9,12 +9,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partialmethod
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 import grpc
 
@@ -73,13 +76,35 @@ class TCPCredentials:
     client: ssl.SSLContext
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PeerCredentials:
     """Certificates for both directions. Without `tcp`, messages go over gRPC only."""
 
     server: grpc.ServerCredentials
     channel: grpc.ChannelCredentials
     tcp: TCPCredentials | None = None
+
+    def connect_with(self, new: PeerCredentials) -> None:
+        """Use other certificates for the connections that this node opens from now on."""
+        self.channel = new.channel
+        if self.tcp is not None and new.tcp is not None:
+            self.tcp = TCPCredentials(self.tcp.server, new.tcp.client)
+
+    def self_test(self, node_id: str) -> str:
+        """Return why a node with the same CA would refuse these certificates, or "" if it would not."""
+        if self.tcp is None:
+            return "OpenSSL cannot use it"
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = self.tcp.client.wrap_bio(to_client, to_server, server_hostname=certificate_name(node_id))
+        server = self.tcp.server.wrap_bio(to_server, to_client, server_side=True)
+        for side in (client, server) * 3:  # the longest handshake has three round trips
+            try:
+                side.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+            except ssl.SSLError as error:
+                return str(getattr(error, "verify_message", error))
+        return ""
 
 
 def configured_credentials(tls: TLSConfig | None) -> PeerCredentials | None:
@@ -92,7 +117,8 @@ def read_peer_credentials(ca: Path, cert: Path, key: Path) -> PeerCredentials:
     tcp = None
     try:
         tcp = TCPCredentials(
-            _context(ssl.PROTOCOL_TLS_SERVER, ca, cert, key), _context(ssl.PROTOCOL_TLS_CLIENT, ca, cert, key)
+            mutual_context(ssl.PROTOCOL_TLS_SERVER, ca, cert, key),
+            mutual_context(ssl.PROTOCOL_TLS_CLIENT, ca, cert, key),
         )
     except ssl.SSLError as error:  # gRPC has its own TLS library, which accepts short keys, for example
         extra = {"event": "peer_tcp_unavailable", "path": str(cert), "why": str(error)}
@@ -100,7 +126,8 @@ def read_peer_credentials(ca: Path, cert: Path, key: Path) -> PeerCredentials:
     return peer_credentials(read_pem(ca), read_pem(cert), read_pem(key), tcp)
 
 
-def _context(protocol: int, ca: Path, cert: Path, key: Path) -> ssl.SSLContext:
+def mutual_context(protocol: int, ca: Path, cert: Path, key: Path) -> ssl.SSLContext:
+    """Return a context that demands a certificate of the other side. Raises OSError."""
     context = ssl.SSLContext(protocol)
     context.verify_mode = ssl.CERT_REQUIRED
     load_pem(context, ca, cert, key)
@@ -135,7 +162,46 @@ def open_channel(host: Host, peer_id: str, endpoint: str, credentials: PeerCrede
     """Open a separate channel to a peer. With TLS, the peer must present the certificate of that node."""
     if credentials is None:
         return host.open_channel(endpoint, None, CHANNEL_OPTIONS)
-    return host.open_channel(endpoint, credentials.channel, (*CHANNEL_OPTIONS, name_override(peer_id)))
+    options = (*CHANNEL_OPTIONS, name_override(peer_id))
+    channel = _RenewingChannel(credentials, lambda current: host.open_channel(endpoint, current, options))
+    return cast("grpc.aio.Channel", channel)
+
+
+class _RenewingChannel:
+    """A channel that is replaced by its first call after a reload, since gRPC cannot change a channel's credentials."""
+
+    def __init__(
+        self, credentials: PeerCredentials, open_new: Callable[[grpc.ChannelCredentials], grpc.aio.Channel]
+    ) -> None:
+        self._credentials, self._open_new = credentials, open_new
+        self._used = credentials.channel
+        self._channel = open_new(self._used)
+        self._is_closed = False
+        self._closing: asyncio.Task[None] | None = None
+
+    async def close(self, grace_s: float | None) -> None:
+        self._is_closed = True
+        await self._channel.close(grace_s)
+        if self._closing is not None:
+            await self._closing
+
+    def _method(self, kind: str, *method: object, **serializers: object) -> Callable[..., object]:
+        def call(*request: object, **options: object) -> object:
+            return getattr(self._current(), kind)(*method, **serializers)(*request, **options)
+
+        return call
+
+    unary_unary = partialmethod(_method, "unary_unary")
+    unary_stream = partialmethod(_method, "unary_stream")
+    stream_unary = partialmethod(_method, "stream_unary")
+    stream_stream = partialmethod(_method, "stream_stream")
+
+    def _current(self) -> grpc.aio.Channel:
+        if self._used is not self._credentials.channel and not self._is_closed:
+            self._closing = asyncio.create_task(self._channel.close(None))
+            self._used = self._credentials.channel
+            self._channel = self._open_new(self._used)
+        return self._channel
 
 
 BACKOFF_MIN_S: Final = 0.05

@@ -14,6 +14,7 @@ import http
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import parse_qs, unquote, urlsplit
 from weakref import WeakSet
@@ -33,6 +34,7 @@ from tallystick_node.access.needs import Need
 from tallystick_node.access.permissions import Kind
 from tallystick_node.access.rules import Right
 from tallystick_node.config.parsers import split_address
+from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.yjs.connection import close_code, refuse
@@ -102,14 +104,18 @@ class WebServer:
         self._refusals = RecentRefusals()
         self.connections = 0
 
-    async def start(self, address: str, tls: TLSConfig | None) -> None:
+    async def start(self, address: str, tls: TLSConfig | None, reload: TLSReload | None = None) -> None:
         """Listen on `host:port`."""
         host, port = split_address(address)
+        context = None
+        if tls is not None:
+            load = partial(_ssl, tls, needs_certificate=not self._admits_tokens)
+            context = load() if reload is None else reload.server_context(load(), load)
         self._server = await serve(
             self._client,
             host,
             port,
-            ssl=None if tls is None else _ssl(tls, needs_certificate=not self._admits_tokens),
+            ssl=context,
             select_subprotocol=_select_subprotocol,
             process_request=self._route,
             origins=self._origins,

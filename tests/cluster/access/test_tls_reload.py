@@ -1,0 +1,87 @@
+"""On SIGHUP, nodes use new TLS files on all ports and links without a restart, unless the files are bad."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import signal
+import ssl
+from pathlib import Path
+
+import psutil
+from click.testing import CliRunner
+
+from tallystick import ops
+from tallystick.testing.ports import FreeAddresses
+from tallystick.testing.wait import eventually
+from tallystick_node.cli import main
+from tests.cluster.harness.cluster import Cluster
+
+WAIT_S = 30.0
+
+
+def make_certs(folder: Path) -> Path:
+    assert CliRunner().invoke(main, ["certs", str(folder)]).exit_code == 0
+    return folder
+
+
+async def hang_up(cluster: Cluster, node_id: str, event: str) -> None:
+    node = cluster.nodes[node_id]
+    before = node.log_text().count(event)
+    node.signal(signal.SIGHUP)
+
+    async def is_logged() -> bool:
+        return node.log_text().count(event) > before
+
+    await eventually(is_logged, within_s=WAIT_S, what=event)
+
+
+async def presented(cluster: Cluster, node_id: str, certs: Path) -> list[str]:
+    """Return the certificate that each port of a node presents."""
+    sockets = psutil.Process(cluster.nodes[node_id].pid).net_connections("tcp")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(certs / "node-c.pem", certs / "node-c-key.pem")
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    found = []
+    for port in {each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN}:
+        _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+        found.append(ssl.DER_cert_to_PEM_cert(writer.get_extra_info("ssl_object").getpeercert(binary_form=True)))
+        writer.transport.abort()
+    return found
+
+
+async def test_all_ports_and_links_use_the_new_files_and_bad_ones_change_nothing(tmp_path: Path) -> None:
+    certs, new = make_certs(tmp_path / "certs"), make_certs(tmp_path / "new")
+    old = Path(shutil.copytree(certs, tmp_path / "old"))
+    addresses = FreeAddresses()
+    flags = {"a": [f"--http-address={next(addresses)}"]}
+    async with Cluster(tmp_path, node_ids="ab", certs=certs, node_flags=flags, token_ports=True) as cluster:
+        # First a certificate without its key, then a pair that the CA has not signed.
+        for name in ("node-a.pem", "node-a-key.pem"):
+            shutil.copy(new / name, certs)
+            await hang_up(cluster, "a", "tls_reload_failed")
+            assert set(await presented(cluster, "a", old)) == {(old / "node-a.pem").read_text()}
+
+        async with cluster.connect(nodes="a") as connected_before:
+            agent = connected_before.agent("x")
+            await agent.append(ops.increment("/n"))
+            shutil.copytree(new, certs, dirs_exist_ok=True)
+            await hang_up(cluster, "a", "tls_reloaded")
+            await agent.append(ops.increment("/n"))
+        ports = await presented(cluster, "a", new)
+        assert len(ports) == 6 and set(ports) == {(new / "node-a.pem").read_text()}
+
+        await cluster.stop("b")
+        await cluster.start("b")  # it trusts only the new CA, and a write needs both nodes
+        async with cluster.connect() as client:
+            await client.agent("x").append(ops.increment("/n"))
+            async with client.context("plan") as plan:
+                plan.counter("n").add(1)
+                await plan.flush()
+        assert cluster.nodes["a"].log_text().count("node_started") == 1
+        for node in cluster.nodes.values():
+            lines = [json.loads(line) for line in node.log_text().splitlines() if '"peer_connected"' in line]
+            assert lines[-1]["transport"] == "tcp"
+    addresses.close()
