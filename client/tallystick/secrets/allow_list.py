@@ -8,9 +8,9 @@ from typing import Final
 
 from tallystick.errors import Invalid
 
-_PART: Final = r"(?!\.++(?:[/#]|\Z))[A-Za-z0-9_+=.@-]++"
+_PART: Final = r"(?!\.++(?:[/#]|\Z))[A-Za-z0-9_+=.@!-]++"
 _NAME: Final = re.compile(rf"/?{_PART}(?>(?:/{_PART})*)(?:#[A-Za-z0-9_+=.@:/-]++)?")
-"""No part is empty or only dots, and the path has no `%`, `?`, `\\` or `:`."""
+"""No part is empty or only dots, and the path has no `%`, `?`, `\\` or `:`. Names that AWS manages have a `!`."""
 
 
 class AllowList:

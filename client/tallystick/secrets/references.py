@@ -22,7 +22,7 @@ REDACTED: Final = "$redacted"
 MARK_START: Final = "{{secret"
 REDACTED_START: Final = "{{redacted:"
 
-REFERENCE: Final = re.compile(r"[a-z][a-z0-9-]{0,19}+:[A-Za-z0-9_/+=.@:#-]{1,600}+")
+REFERENCE: Final = re.compile(r"[a-z][a-z0-9-]{0,19}+:[A-Za-z0-9_/+=.@:#!-]{1,600}+")
 MARK: Final = re.compile(r"\{\{secret:(" + REFERENCE.pattern + r")(?:\|(json|ascii|repr|url|stripped))? *+\}\}")
 
 ESCAPES: Final[Mapping[str, Callable[[str], str]]] = {

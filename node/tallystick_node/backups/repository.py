@@ -6,6 +6,8 @@ machine that removes old backups removes none too early.
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
@@ -13,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tallystick_node.backups.file import BackupInfo
 from tallystick_node.config.values import S3Location
@@ -22,6 +24,7 @@ from tallystick_node.storage.errors import StorageError
 from tallystick_node.storage.files import RealFiles
 
 _TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+_READ_BYTES: Final = 1024 * 1024
 _NAME: Final = re.compile(r"(?P<cluster>.+)-(?P<time>[0-9]{8}T[0-9]{6}Z)\.tar")
 
 
@@ -126,6 +129,8 @@ class BackupBucket(BackupRepository):
     def __init__(self, location: S3Location) -> None:
         self._location = location
         self._client = open_client(location)
+        for operation in ("PutObject", "UploadPart"):
+            self._client.meta.events.register(f"before-parameter-build.s3.{operation}", _add_md5)
 
     def __str__(self) -> str:
         return str(self._location)
@@ -161,6 +166,16 @@ def download(location: S3Location, target: Path) -> None:
     """Copy the object whose key is the location's prefix into a file. Raises `StorageError` if that fails."""
     with _convert_errors(f"cannot read {location}"):
         open_client(location).download_file(location.bucket, location.prefix, str(target))
+
+
+def _add_md5(params: dict[str, Any], **_: object) -> None:
+    """Add the checksum of an upload or a part. Buckets with Object Lock demand one, and all stores know MD5."""
+    body, digest = params["Body"], hashlib.md5(usedforsecurity=False)
+    start = body.tell()
+    while data := body.read(_READ_BYTES):
+        digest.update(data)
+    body.seek(start)
+    params["ContentMD5"] = base64.b64encode(digest.digest()).decode()
 
 
 def _parse(names: Iterable[str]) -> list[BackupName]:

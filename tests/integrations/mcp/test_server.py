@@ -30,6 +30,13 @@ def test_tools_say_whether_they_write_and_have_plain_schemas(host):
     for tool in tools:
         assert tool.description and jsonschema_rs.meta.is_valid(tool.input_schema)
         assert "$ref" not in json.dumps(tool.input_schema)
+        json.loads(json.dumps(tool.input_schema), object_hook=has_items_if_array)
+
+
+def has_items_if_array(schema):
+    """OpenAI's API refuses all tools if one schema allows arrays without `items`."""
+    assert "array" not in schema.get("type", ()) or "items" in schema, schema
+    return schema
 
 
 def test_without_write_nothing_can_be_changed(cluster, endpoints, namespace):

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import os
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -107,3 +110,26 @@ def test_a_bucket_that_does_not_exist_is_named(store: str, repository: BackupRep
         add(missing, tmp_path, name(1))
     with pytest.raises(StorageError, match="cannot read"):
         download(S3Location("nowhere", "x.tar", store, "us-east-1"), tmp_path / "copy")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size_mib", "uploads"), [(1, 1), (9, 2)])
+@pytest.mark.parametrize("calculation", ["", "when_supported"])
+def test_each_upload_has_the_checksum_that_object_lock_demands(
+    store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size_mib: int, uploads: int, calculation: str
+) -> None:
+    if calculation:
+        monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", calculation)
+    boto3.client("s3", endpoint_url=store, region_name="us-east-1").create_bucket(Bucket=BUCKET)
+    bucket, sent = BackupBucket(S3Location(BUCKET, "locked", store, "us-east-1")), []
+    bucket._client.meta.events.register("before-send.s3", lambda request, **_: sent.append(request))
+    data, part_bytes = os.urandom(size_mib << 20), 8 << 20
+    (tmp_path / "made").write_bytes(data)
+    bucket.add(tmp_path / "made", name(1))
+    puts = [each.headers for each in sent if each.method == "PUT"]
+    parts = (data[n * part_bytes : (n + 1) * part_bytes] for n in range(uploads))
+    expected = {base64.b64encode(hashlib.md5(part, usedforsecurity=False).digest()) for part in parts}
+    assert {each["Content-MD5"] for each in puts} == expected
+    assert all(("x-amz-checksum-crc32" in each) == bool(calculation) for each in puts)
+    download(read_s3_location(bucket.location(name(1))), tmp_path / "back")
+    assert (tmp_path / "back").read_bytes() == data

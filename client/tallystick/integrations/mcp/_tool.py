@@ -49,8 +49,9 @@ Pointer: TypeAlias = Annotated[
     AfterValidator(_pointer),
 ]
 Value: TypeAlias = Annotated[  # without types in the schema, models tend to send JSON text in a string
-    Any, WithJsonSchema({"type": ["object", "array", "string", "number", "boolean", "null"]})
+    Any, WithJsonSchema({"type": ["object", "array", "string", "number", "boolean", "null"], "items": {}})
 ]
+"""Any JSON value. OpenAI's API refuses a request with a schema that allows arrays and has no `items`."""
 
 
 class Arguments(BaseModel):

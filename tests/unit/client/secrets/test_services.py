@@ -110,3 +110,11 @@ def test_aws(aws):
 def test_an_allow_list_has_only_paths(allow):
     with pytest.raises(Invalid, match="allow"):
         Vault(f"http://{NO_SERVER}", token="token", allow=allow)
+
+
+def test_a_secret_that_rds_manages_can_be_allowed_and_resolved(aws):
+    name, password = "rds!db-3f2a9c1e-7b44-4d0a-9c55-0e6d1f8a2b73", new_secret()
+    aws.client("secretsmanager").create_secret(Name=name, SecretString=json.dumps({"password": password}))
+    source = AWSSecrets(allow=[name], region=aws.region, endpoint=aws.url)
+    with tallystick.sync.connect(NO_SERVER, secrets=[source]) as client:
+        assert resolver(client)(f"aws:{name}#password") == password

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import os
 from typing import Any, Final, Protocol
 
 from tallystick_node.config.values import S3Location
@@ -17,6 +18,7 @@ CONNECT_TIMEOUT_S: Final = 5.0
 READ_TIMEOUT_S: Final = 20.0
 ATTEMPTS: Final = 3
 
+_CHECKSUM_VARIABLE: Final = "AWS_REQUEST_CHECKSUM_CALCULATION"
 _NOT_THERE: Final = frozenset({"404", "NoSuchKey", "NotFound", "403", "AccessDenied"})
 """Without permission to list a bucket, a missing object gives status 403."""
 
@@ -97,7 +99,7 @@ def open_client(location: S3Location) -> Any:
             read_timeout=READ_TIMEOUT_S,
             retries={"total_max_attempts": ATTEMPTS, "mode": "standard"},
             # Some other stores support only MD5, not the newer checksums.
-            request_checksum_calculation="when_required",
+            request_checksum_calculation=None if os.environ.get(_CHECKSUM_VARIABLE) else "when_required",
             s3={"addressing_style": "path"} if location.endpoint else {},
         ),
     )
