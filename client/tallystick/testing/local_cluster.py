@@ -319,22 +319,31 @@ class LocalCluster(MachineFaults, LinkFaults):
     async def start(self, *node_ids: str) -> None:
         """Start nodes that were killed or stopped, with their data, and wait until they answer.
 
+        Without names, it starts all nodes that are not running.
+
         Raises:
             LocalClusterError: a node is already running, or it exited.
             AssertionError: they did not answer within `START_S`.
         """
-        self._known(node_ids)
+        node_ids = tuple(self._known(node_ids)) or tuple(
+            name for name, node in self.nodes.items() if not node.is_running
+        )
+        if not node_ids:
+            return
         self.timeline.add_fault(f"start {', '.join(node_ids)}")
         await super().start(*node_ids)
 
     async def restart(self, *node_ids: str) -> None:
         """Stop these nodes one after the other if they run, then start all, and wait until they answer.
 
+        Without names, it restarts all nodes.
+
         Raises:
             LocalClusterError: a node exited.
             AssertionError: they did not answer within `START_S`.
         """
-        for node_id in self._known(node_ids):
+        node_ids = tuple(self._known(node_ids)) or tuple(self.node_ids)
+        for node_id in node_ids:
             if self.nodes[node_id].is_running:
                 await self.stop(node_id)
         await self.start(*node_ids)

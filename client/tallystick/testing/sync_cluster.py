@@ -222,11 +222,11 @@ class SyncLocalCluster:
         return self._run(self._inner.stop(node_id))
 
     def start(self, *node_ids: str) -> None:
-        """Start nodes that were killed or stopped, and wait until they answer."""
+        """Start nodes that were killed or stopped, and wait until they answer. Without names, it starts all."""
         self._run(self._inner.start(*node_ids))
 
     def restart(self, *node_ids: str) -> None:
-        """Stop these nodes if they run, then start all, and wait until they answer."""
+        """Stop these nodes if they run, then start all, and wait until they answer. Without names, it restarts all."""
         self._run(self._inner.restart(*node_ids))
 
     def rolling_restart(self) -> None:

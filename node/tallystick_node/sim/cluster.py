@@ -260,9 +260,14 @@ class SimCluster(Clients):
     async def start(self, *node_ids: str) -> None:
         """Start nodes that are down, with their existing data, and wait until they answer.
 
+        Without names, it starts all nodes that are down.
+
         Raises:
             AssertionError: they did not answer within `START_S`.
         """
+        node_ids = node_ids or tuple(name for name, node in self.nodes.items() if not node.is_up)
+        if not node_ids:
+            return
         for node in self._concerned("start", node_ids):
             node.start()
 
@@ -283,7 +288,11 @@ class SimCluster(Clients):
         await eventually(is_down, within_s=START_S, what=f"{node_id} ends")
 
     async def restart(self, *node_ids: str) -> None:
-        """Stop the running ones of these nodes one after another, start all, and wait until they answer."""
+        """Stop the running ones of these nodes one after another, start all, and wait until they answer.
+
+        Without names, it restarts all nodes.
+        """
+        node_ids = node_ids or tuple(self.node_ids)
         for node in self._known(node_ids):
             if node.is_up:
                 await self.stop(node.name)

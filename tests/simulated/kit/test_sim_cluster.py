@@ -184,3 +184,14 @@ def test_a_node_whose_clock_is_before_1970_accepts_writes_and_raises_an_alarm():
 
     with SimCluster(nodes=1) as cluster:
         cluster.run(scenario)
+
+
+def test_start_without_names_starts_the_nodes_that_are_down() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await cluster.start()
+        cluster.kill("a", "c")
+        await cluster.start()
+        assert len(await cluster.statuses()) == 3
+
+    with SimCluster(nodes=3, seed=7) as cluster:
+        cluster.run(scenario)
