@@ -18,7 +18,7 @@ import click
 
 from tallystick import Revision
 from tallystick._backup import stream_backup
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick._private_files import open_private
 from tallystick._system import sync_file
 from tallystick.errors import NoLeader, Reason, Unavailable
@@ -102,7 +102,7 @@ def backup(
                 name = BackupName.of(info)
                 if repository is None:
                     _refuse_existing(file, overwrite=overwrite)
-                    partial.rename(file)
+                    partial.replace(file)
                     RealFiles().sync_folder(file.parent)
                 else:
                     repository.add(partial, name)
@@ -130,7 +130,8 @@ def backup(
 def verify_backup(file: Path, masters: list[MasterKey], *, checksums_only: bool, as_json: bool) -> None:
     """Verify every row of a backup, without a node.
 
-    The backup is unpacked next to FILE, which needs free space. An encrypted one needs a key, and stays encrypted.
+    The backup is unpacked next to FILE, or in TMPDIR if that folder is read-only, which needs free space. An encrypted
+    one needs a key, and stays encrypted.
     """
     try:
         info = unpack(file, None) if checksums_only else check_backup(file, with_store_keys(masters))
@@ -142,13 +143,17 @@ def verify_backup(file: Path, masters: list[MasterKey], *, checksums_only: bool,
 
 
 def check_backup(path: Path, masters: Sequence[MasterKey] = ()) -> BackupInfo:
-    """Verify a backup, with temporary copies in the same folder.
+    """Verify a backup, with temporary copies in the same folder, or in TMPDIR if that folder cannot be written.
 
     Raises:
         StorageError: it is damaged, or no key fits.
     """
     data_keys = source_keys(path, masters)
-    with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as folder:
+    try:
+        work = tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent)
+    except OSError:
+        work = tempfile.TemporaryDirectory(prefix="tallystick-verify-")
+    with work as folder:
         return check(path, Path(folder), data_keys)
 
 
@@ -175,9 +180,9 @@ def show(
         )
         return
     about = f"{time}, {size(size_bytes)}" + ("" if info.data_key is None else ", encrypted")
-    click.echo(printable(f"{location}: cluster {info.cluster_id} at revision {revision}, {about}"))
+    click.echo(one_line(f"{location}: cluster {info.cluster_id} at revision {revision}, {about}"))
     for each in removed or ():
-        click.echo(printable(f"removed {each}"))
+        click.echo(one_line(f"removed {each}"))
 
 
 @contextmanager

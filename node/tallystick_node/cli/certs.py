@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -27,6 +28,7 @@ from tallystick_node.config.parsers import read_node_id
 
 NODE_ROLE: Final = "tallystick node"
 CLIENT_ROLE: Final = "tallystick client"
+_HOST_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 _CA_DAYS: Final = 3650
 _CLOCK_SKEW: Final = timedelta(minutes=5)
 
@@ -110,13 +112,16 @@ def general_name(host: str) -> x509.GeneralName:
             ExitCode.USAGE,
         )
     try:
-        return x509.IPAddress(ipaddress.ip_address(host))
+        return x509.IPAddress(ipaddress.ip_address(host[1:-1] if host[:1] + host[-1:] == "[]" else host))
     except ValueError:
         pass
-    try:
-        return x509.DNSName(host)
-    except ValueError as error:
-        raise CliError(f'--host "{host}" is neither an IP address nor a host name', ExitCode.USAGE) from error
+    if not _HOST_NAME.fullmatch(host) or re.fullmatch(r"[0-9.]+", host):
+        raise CliError(
+            f'--host "{host}" is neither an IP address nor a host name',
+            ExitCode.USAGE,
+            "Give the host alone, without a port or a scheme, and repeat --host for each one.",
+        )
+    return x509.DNSName(host)
 
 
 def node_subject(node_id: str, reached: tuple[x509.GeneralName, ...]) -> Subject:

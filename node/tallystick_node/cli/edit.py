@@ -15,7 +15,7 @@ from tallystick.leases.lease import DEFAULT_WAIT_S
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, failure_for
-from tallystick_node.cli.json_input import read_json
+from tallystick_node.cli.json_input import read_json, read_json_file
 from tallystick_node.cli.output import indented_json, write_json
 
 
@@ -92,7 +92,7 @@ async def _edit_in_pause(agent: tallystick.Agent, cause: str, wait_s: float) -> 
 
 def _from_file(source: Path) -> JSON:
     with click.open_file(str(source), "rb") as file:
-        return read_json(file.read(), "the new state")
+        return read_json_file(file, "the new state")
 
 
 def _from_editor(state: JSON) -> JSON:

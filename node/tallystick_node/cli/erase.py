@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from tallystick import Erasure
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
@@ -47,7 +47,7 @@ def erase(connection: Connection, name: str, wait_s: int, yes: bool) -> None:
         write_json(_as_json(name, done))
     else:
         for line in _lines(name, done):
-            click.echo(printable(line))
+            click.echo(one_line(line))
     if done.unfinished:
         message = f"the erasure is not complete on {', '.join(done.unfinished)}"
         raise CliError(message, ExitCode.UNAVAILABLE, "A node that runs finishes by itself. Erase again to check that.")

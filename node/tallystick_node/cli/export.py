@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick.history.export import export, is_cluster_encrypted
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.branches import branch_option
@@ -98,7 +98,7 @@ def export_log(
     if connection.as_json:
         write_json({"agent": name, "file": str(file), "records": lines - 2, "size_bytes": size_bytes})
     else:
-        click.echo(printable(f"{name}: {lines - 2} records, {size(size_bytes)}, in {file}"))
+        click.echo(one_line(f"{name}: {lines - 2} records, {size(size_bytes)}, in {file}"))
 
 
 async def _export(
@@ -127,4 +127,4 @@ async def _export(
 async def _warn_if_encrypted(client: Client, file: Path) -> None:
     if await is_cluster_encrypted(client):
         warning = f"The cluster is encrypted, but {file} is not: --recovery-key or --encryption-key encrypts it."
-        click.echo(printable(warning), err=True)
+        click.echo(one_line(warning), err=True)

@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
+from typing import IO, Final
+
 import orjson
 
 from tallystick import JSON
 from tallystick._model.binary import from_stored
+from tallystick._printable import size
 from tallystick.errors import Invalid
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.core.json_values import parse_json
+
+FILE_BYTES: Final = 128 * 1024 * 1024
+"""Largest file of JSON that a command reads: enough for the largest state, indented or in UTF-16."""
+
+
+def read_json_file(file: IO[bytes], name: str) -> JSON:
+    """Read and parse an open file, which may be endless. Raises `CliError`."""
+    data = file.read(FILE_BYTES + 1)
+    if len(data) > FILE_BYTES:
+        raise CliError(f"{name} is larger than {size(FILE_BYTES)}, the limit for a file of JSON", ExitCode.USAGE)
+    return read_json(data, name)
 
 
 def read_json(data: bytes, name: str) -> JSON:

@@ -12,6 +12,8 @@ import sys
 from datetime import UTC, datetime
 from typing import Final
 
+from tallystick._printable import one_line
+
 # Attributes of every record. All others come from `extra`.
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "color_message"}
 
@@ -55,6 +57,7 @@ class TextFormatter(logging.Formatter):
         logger = record.name.removeprefix("tallystick_node.")
         line = f"{_time(record)[11:-1]} {record.levelname.lower():7} {logger}: {record.getMessage()}"
         line += "".join(f" {name}={value}" for name, value in _fields(record).items() if name != "event")
+        line = one_line(line)  # names and reasons may come from clients
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 

@@ -73,4 +73,6 @@ async def _report_if_unreachable(client: tallystick.Client) -> None:
     try:
         await client.status()
     except tallystick.TallystickError as error:
+        if error.reason is tallystick.Reason.DENIED:  # a node has answered, and no tool needs the right to `status`
+            return
         failure_for(error).show()

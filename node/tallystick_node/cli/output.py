@@ -1,6 +1,7 @@
 """Output of commands: tables for people, JSON for programs.
 
-- Stored text may contain control characters. It reaches a terminal only through `printable`, and never as rich markup.
+- Stored text may contain control characters. It reaches a terminal only through `one_line`, so that it cannot forge
+  a line, and never as rich markup. Indented JSON, whose strings have no newlines, goes through `printable`.
 - Colours are used only on a terminal without NO_COLOR, which rich checks, and never in JSON.
 """
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import click
 
 from tallystick import JSON, Client, Invalid, Question
+from tallystick._printable import one_line
 from tallystick.runs.question import check_answer
 from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
@@ -79,7 +80,7 @@ async def _answer(connection: Connection, question_id: str, text: str, agent: st
     if connection.as_json:
         write_json({"id": question_id, "answer": value})
     else:
-        click.echo(f"answered {question_id}: {_text(value)}")
+        click.echo(one_line(f"answered {question_id}: {_text(value)}"))
 
 
 async def _value(client: Client, question_id: str, text: str, agent: str | None) -> JSON:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
@@ -42,7 +42,7 @@ async def delete_checkpoints(
     if connection.as_json:
         write_json({"agent": name, "branch": branch, "deleted": count})
     else:
-        click.echo(printable(f"deleted {pluralize(count, 'checkpoint')} of {name}"))
+        click.echo(one_line(f"deleted {pluralize(count, 'checkpoint')} of {name}"))
 
 
 @click.command()
@@ -87,11 +87,11 @@ async def compact_log(connection: Connection, name: str, branch: str, before: in
         return
     removed = f"{pluralize(done.mutations, 'mutation')} ({size(done.size_bytes)})"
     removed += f" and {pluralize(done.checkpoints, 'checkpoint')}"
-    click.echo(printable(f"{name}: removed {removed}; the history begins at seq {done.oldest_seq}"))
+    click.echo(one_line(f"{name}: removed {removed}; the history begins at seq {done.oldest_seq}"))
     if done.archived_to:
-        click.echo(printable(f"archived to {done.archived_to}"))
+        click.echo(one_line(f"archived to {done.archived_to}"))
     for each in done.held:
-        click.echo(printable(f"{each.hold.value} {each.detail} needs the mutations from seq {each.seq} on"))
+        click.echo(one_line(f"{each.hold.value} {each.detail} needs the mutations from seq {each.seq} on"))
 
 
 @click.command("delete-team")

@@ -10,7 +10,7 @@ import click
 from rich.text import Text
 
 from tallystick import RetainedLog, RetentionInfo, RetentionPlan, RetentionPolicy
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import cell, clock, console, pluralize, size, table, write_json
@@ -160,7 +160,7 @@ async def run_now(connection: Connection, prefix: str) -> None:
                 write_json(_retained_record(done), indent=False)
             else:
                 console().print(
-                    Text(printable(_describe_holds(done)), style="bold red" if done.failure else ""), soft_wrap=True
+                    Text(one_line(_describe_holds(done)), style="bold red" if done.failure else ""), soft_wrap=True
                 )
     if not connection.as_json:
         click.echo(f"removed {pluralize(mutations, 'mutation')}")
@@ -197,7 +197,7 @@ def _print(connection: Connection, info: RetentionInfo) -> None:
     kept = f"each log keeps {', '.join(bounds)}" if bounds else "everything is kept"
     archive = f"; removed history is archived in {policy.archive}" if policy.archive else ""
     by = f"; set by {info.actor or '-'}, {clock(info.time)}" if info.revision.position else ""
-    click.echo(printable(kept + archive + by))
+    click.echo(one_line(kept + archive + by))
 
 
 def _row(each: RetentionPlan) -> list[Text]:

@@ -13,14 +13,14 @@ from rich.console import Console
 from rich.text import Text
 
 from tallystick import JSON, Schema
-from tallystick._printable import printable
+from tallystick._printable import one_line, printable
 from tallystick.errors import TallystickError
 from tallystick.schemas import Compatibility, MigrationReport, SchemaCheck
 from tallystick.schemas.registry import AnySchema
 from tallystick_node.cli import json_records, python_objects
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
-from tallystick_node.cli.json_input import read_json
+from tallystick_node.cli.json_input import read_json_file
 from tallystick_node.cli.output import cell, console, indented_json, table, time_cell, write_json
 
 _COLUMNS = ("subject", "version", "compatibility", "hash", "actor", "registered")
@@ -180,7 +180,7 @@ async def register_one(
         write_json({**json_records.schema(done), "replayed": done.replayed})
     else:
         was = " was registered before" if done.replayed else ""
-        click.echo(printable(f"{done.subject}: version {done.version}{was}"))
+        click.echo(one_line(f"{done.subject}: version {done.version}{was}"))
 
 
 @schema.command()
@@ -219,7 +219,7 @@ async def migrate_all(connection: Connection, prefix: str, to_version: int | Non
 
         def progress(so_far: MigrationReport) -> None:
             if status is not None:
-                status.update(printable(f"{_counts(so_far)}  {so_far.log}"))
+                status.update(one_line(f"{_counts(so_far)}  {so_far.log}"))
 
         async with connection.open() as client:
             report = await client.schemas.migrate(prefix, to_version, branches=with_branches, progress=progress)
@@ -239,7 +239,7 @@ def _schema(file: IO[bytes] | None, model: str | None) -> AnySchema:
 
 
 def _json(file: IO[bytes]) -> JSON:
-    return read_json(file.read(), file.name)
+    return read_json_file(file, file.name)
 
 
 def _row(version: Schema) -> list[Text]:
@@ -265,7 +265,7 @@ def _show_check(connection: Connection, subject: str, checks: Sequence[SchemaChe
         console().print(table(_PROBLEMS, rows))
     else:
         is_there = "is" if checks[0].is_registered else "would be"
-        click.echo(printable(f"{subject}: valid; it {is_there} version {checks[0].version}"))
+        click.echo(one_line(f"{subject}: valid; it {is_there} version {checks[0].version}"))
 
 
 def _show_report(connection: Connection, report: MigrationReport) -> None:

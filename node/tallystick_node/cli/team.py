@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 
 from tallystick import TeamCheckpoint, Transacted
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import MAIN
 from tallystick_node.cli.confirm import YES, confirm
@@ -111,10 +111,10 @@ async def _rollback(connection: Connection, name: str) -> None:
     if connection.as_json:
         write_json(_rolled_back(name, done))
     elif done is None:
-        click.echo(printable(f"restored all agents to {name}"))
+        click.echo(one_line(f"restored all agents to {name}"))
     else:
         for part in done.parts:
-            click.echo(printable(f"{part.agent}: restored to {name} with seq {part.seq} of branch {part.branch}"))
+            click.echo(one_line(f"{part.agent}: restored to {name} with seq {part.seq} of branch {part.branch}"))
 
 
 @team.command()
@@ -134,7 +134,7 @@ async def _delete(connection: Connection, name: str) -> None:
     if connection.as_json:
         write_json({"cut": name, "revision": str(revision)})
     else:
-        click.echo(printable(f"deleted team checkpoint {name}"))
+        click.echo(one_line(f"deleted team checkpoint {name}"))
 
 
 def _rolled_back(name: str, done: Transacted | None) -> json_records.Record:
@@ -150,14 +150,14 @@ def _show(connection: Connection, cut: TeamCheckpoint) -> None:
     if connection.as_json:
         write_json(json_records.team_checkpoint(cut))
         return
-    click.echo(printable(f"{cut.name}: {cut.agents} agents at {cut.revision}, taken {clock(cut.time)} ({_of(cut)})"))
+    click.echo(one_line(f"{cut.name}: {cut.agents} agents at {cut.revision}, taken {clock(cut.time)} ({_of(cut)})"))
     rows = [
         [cell(member.agent), cell(member.branch), cell(member.seq), cell(member.state_digest.hex()[:12])]
         for member in cut.members
     ]
     console().print(table(_MEMBERS, rows))
     for context, cursor in cut.contexts.items():
-        click.echo(printable(f"had read context {context} in epoch {cursor.epoch}"))
+        click.echo(one_line(f"had read context {context} in epoch {cursor.epoch}"))
 
 
 def _of(cut: TeamCheckpoint) -> str:

@@ -23,7 +23,7 @@ from rich.text import Text
 
 import tallystick
 from tallystick import BranchInfo, EndpointStatus, StateDigest
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick.errors import Compacted, NotFound, TallystickError, Unavailable, Undecided
 from tallystick.history import Chain, beginning
 from tallystick_node.backups.keys import source_keys
@@ -83,7 +83,7 @@ async def _verified_all(connection: Connection, prefix: str) -> tuple[int, list[
     wrong, unseen = 0, set[str]()
     for name in names or [connection.namespace]:
         if not connection.as_json:
-            console().print(Text(printable(f"namespace {name}:")))
+            console().print(Text(one_line(f"namespace {name}:")))
         found, silent = await verified(replace(connection, namespace=name), prefix)
         wrong, unseen = wrong + found, unseen | set(silent)
     return wrong, sorted(unseen)
@@ -195,8 +195,8 @@ def _report(connection: Connection, branch: BranchInfo, problems: list[str]) -> 
     name = branch.agent if not branch.parent else f"{branch.agent}, branch {branch.name}"
     _show_progress("")
     for problem in problems:
-        console().print(Text(printable(f"! {name}  {problem}"), style="bold red"), soft_wrap=True)
-    _show_progress(f"{printable(name)[:60]} {'damaged' if problems else 'valid'}")
+        console().print(Text(one_line(f"! {name}  {problem}"), style="bold red"), soft_wrap=True)
+    _show_progress(f"{one_line(name)[:60]} {'damaged' if problems else 'valid'}")
 
 
 def _show_progress(text: str) -> None:

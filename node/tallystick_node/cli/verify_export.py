@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TextIO
 
 import click
 
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick.errors import Corrupt, TallystickError
 from tallystick.history.export_format import LINE_BYTES, ExportedBase, ExportedCheckpoint, ExportEnd
 from tallystick.history.export_reader import ExportReader
@@ -184,7 +184,7 @@ def verify_export(
     for read in found:
         _check_link(read, found, come_by[read.log.of_agent])
     if len(files) > 1 and not as_json:
-        click.echo(printable(f"{len(files)} files: {_describe_links(len(come_by), histories)}"))
+        click.echo(one_line(f"{len(files)} files: {_describe_links(len(come_by), histories)}"))
 
 
 def _describe_links(agents: int, histories: _Histories) -> str:
@@ -325,4 +325,4 @@ def _report(read: _Read, other: Path | None, *, is_trusted: bool, as_json: bool,
         signed += " (unknown signer: give --public-key to check it)"
     after = f" after {read.begins.seq}" if read.begins.seq else ""
     has = f"{pluralize(end.mutations, 'mutation')}{after}, {pluralize(read.states, 'checkpoint')}"
-    click.echo(printable(f"{read.file}: valid; {has}, {signed}"))
+    click.echo(one_line(f"{read.file}: valid; {has}, {signed}"))

@@ -22,7 +22,7 @@ def replacing(file: Path) -> Iterator[IO[bytes]]:
             yield out
             out.flush()
             sync_file(out.fileno())
-        Path(name).rename(file)
+        Path(name).replace(file)
         written = True
     finally:
         if not written:

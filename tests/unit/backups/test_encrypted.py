@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import io
 import json
@@ -31,7 +32,9 @@ from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.encryption.databases import convert_database, encrypted_databases
 from tallystick_node.storage.encryption.encrypted_file import encrypt
 from tallystick_node.storage.encryption.recovery_key import read_public_half
+from tallystick_node.storage.errors import WrongDataFolderError
 from tallystick_node.storage.files import RealFiles
+from tallystick_node.storage.identity import open_identity
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.database import Database
 from tests.cluster.harness.encryption import make_keys
@@ -240,3 +243,20 @@ async def test_an_encrypted_node_sends_no_damaged_rows(made, tmp_path):
         with pytest.raises(Corrupt, match="use another node"):
             async with backups.open(1, with_documents=False):
                 pass
+
+
+def test_a_backup_in_a_read_only_folder_is_verified(made, monkeypatch):
+    def mkdir(path, *arguments, plain=os.mkdir, **options):  # permissions do not bind root
+        if os.path.dirname(path) == str(made.plain.parent):  # noqa: PTH120
+            raise OSError(errno.EROFS, "Read-only file system")
+        plain(path, *arguments, **options)
+
+    monkeypatch.setattr(os, "mkdir", mkdir)
+    assert "at revision" in cli("verify", "backup", made.plain)
+
+
+def test_a_node_is_told_to_repeat_an_interrupted_restore(tmp_path):
+    (tmp_path / "restoring").mkdir()
+    (tmp_path / "journal").mkdir()
+    with pytest.raises(WrongDataFolderError, match="`tallystick restore` again"):
+        open_identity(tmp_path, cluster_id="c", node_id="a")

@@ -163,3 +163,14 @@ def test_bad_names_are_usage_errors_and_write_nothing(tmp_path: Path, flags: tup
     result = certs(tmp_path / "new", *flags)
     assert result.exit_code == 2
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize("host", ["10.0.0.1:7420", "a,b", "https://db.example", "a b", "", "10.0.0.256", "[::1]:1"])
+def test_a_host_that_no_client_could_match_is_refused(tmp_path: Path, host: str) -> None:
+    result = certs(tmp_path, "--host", host)
+    assert result.exit_code == 2 and "without a port" in result.output and not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("host", ["*.db.example", "node_1", "db.example.", "[::1]"])
+def test_unusual_hosts_are_accepted(tmp_path: Path, host: str) -> None:
+    assert certs(tmp_path, "--host", host).exit_code == 0

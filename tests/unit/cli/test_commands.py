@@ -31,6 +31,7 @@ from tallystick.errors import error_for
 from tallystick.v1 import cluster_pb2, state_pb2
 from tallystick_node.cli import main
 from tallystick_node.cli import status as status_command
+from tallystick_node.cli.mcp import _report_if_unreachable
 from tallystick_node.cli.status import view
 from tallystick_node.consensus.members import NEWEST_VERSION
 from tests.unit.client.fake_nodes import DEADLINE_S, History, Node, abort
@@ -518,3 +519,15 @@ def test_a_branch_is_not_deleted_unasked() -> None:
     result = CliRunner().invoke(main, ["agent", "delete-branch", "ann", "try"])
     assert (result.exit_code, result.stdout) == (2, "")
     assert "--yes" in result.stderr
+
+
+@pytest.mark.parametrize(("reason", "is_reported"), [(Reason.DENIED, False), (Reason.UNAUTHENTICATED, True)])
+async def test_mcp_does_not_ask_for_the_right_to_read_the_status(
+    reason: Reason, is_reported: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Refusing:
+        async def status(self) -> None:
+            raise error_for(reason, "refused")
+
+    await _report_if_unreachable(Refusing())  # type: ignore[arg-type]
+    assert bool(capsys.readouterr().err) == is_reported

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -14,13 +15,16 @@ import pytest
 
 from tallystick._printable import one_line
 from tallystick.schemas import Upcaster
+from tallystick_node.cli import json_input
 from tallystick_node.cli.edit import _from_file
-from tallystick_node.cli.errors import CliError
+from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json, read_value
+from tallystick_node.cli.logs import TextFormatter
 from tallystick_node.cli.output import clock, relative, time_cell
 from tallystick_node.cli.python_objects import load_upcasters
 from tallystick_node.cli.schema import _schema
 from tallystick_node.cli.units import find_time
+from tallystick_node.cli.whole_file import replacing
 
 
 @pytest.mark.parametrize(
@@ -155,3 +159,29 @@ def test_an_edited_state_is_read_like_other_json(tmp_path: Path) -> None:
         file.write_text(text)
         with pytest.raises(CliError, match="the new state"):
             _from_file(file)
+
+
+def test_an_endless_file_is_refused_with_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_input, "FILE_BYTES", 1024)
+    with pytest.raises(CliError, match=r"1\.0 KiB"), Path("/dev/zero").open("rb") as file:
+        _schema(file, None)
+    with pytest.raises(CliError, match=r"1\.0 KiB"):
+        _from_file(Path("/dev/zero"))
+
+
+def test_a_file_is_replaced_where_renaming_does_not_do_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "export").write_text("old")
+    monkeypatch.setattr(os, "rename", lambda *_: pytest.fail("on Windows, this raises FileExistsError"))
+    with replacing(file) as out:
+        out.write(b"new")
+    assert file.read_text() == "new"
+
+
+def test_stored_text_cannot_forge_a_line_of_an_error_or_a_log(capsys: pytest.CaptureFixture[str]) -> None:
+    CliError("step 'a\ntallystick: done' failed", ExitCode.REFUSED).show()
+    assert capsys.readouterr().err == "tallystick: step 'a\\ntallystick: done' failed\n"
+    assert (
+        TextFormatter()
+        .format(logging.makeLogRecord({"name": "guard", "msg": "refused", "actor": "a\nb"}))
+        .endswith("actor=a\\nb")
+    )

@@ -11,7 +11,7 @@ import click
 from rich.highlighter import JSONHighlighter
 from rich.text import Text
 
-from tallystick._printable import printable
+from tallystick._printable import one_line, printable
 from tallystick.contexts import BlameLine, Cursor, Present
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
@@ -85,7 +85,7 @@ async def _set(connection: Connection, name: str, what: tuple[str, str, str], *,
             context.map(root)[key] = value
         cursor = await context.flush()
     if not connection.as_json:
-        click.echo(printable(f"set {root}/{key}{'' if is_json else ', as text'}"))
+        click.echo(one_line(f"set {root}/{key}{'' if is_json else ', as text'}"))
     elif cursor is not None:
         write_json({"context": name, "cursor": json_records.cursor(cursor)}, indent=False)
 

@@ -10,7 +10,7 @@ from typing import Final
 import click
 from rich.text import Text
 
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick.contexts import Edit, StoredContext
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.context import json_records
@@ -82,10 +82,10 @@ def _show_edit(connection: Connection, edit: Edit) -> None:
     line = Text.assemble(
         (f"{edit.number:>6} ", "bold"),
         (f"{clock(made)} ", "dim"),
-        printable(f"{edit.actor or '-'}@{edit.node_id or '-'} "),
+        one_line(f"{edit.actor or '-'}@{edit.node_id or '-'} "),
         (f"{wrote}{deleted} ".lstrip(), "green"),
-        (printable(edit.cause), "blue"),
-        (printable("".join(f"  {flag}" for flag in edit.flags)), "yellow"),
+        (one_line(edit.cause), "blue"),
+        (one_line("".join(f"  {flag}" for flag in edit.flags)), "yellow"),
     )
     console().print(line, soft_wrap=True)
 
@@ -182,7 +182,7 @@ async def _save(connection: Connection, name: str, version: str, of: tuple[str, 
     if connection.as_json:
         write_json(json_records.version(saved))
     else:
-        click.echo(printable(f"saved version {saved.name}, {size(saved.size_bytes)}"))
+        click.echo(one_line(f"saved version {saved.name}, {size(saved.size_bytes)}"))
 
 
 @click.command()
@@ -202,7 +202,7 @@ async def _restore(connection: Connection, name: str, at: At, *, cause: str, act
     if connection.as_json:
         write_json({"context": name, "changed": changed, "cursor": json_records.cursor(cursor)}, indent=False)
     else:
-        click.echo(printable(f"restored {name}" if changed else f"{name} already has this content"))
+        click.echo(one_line(f"restored {name}" if changed else f"{name} already has this content"))
 
 
 COMMANDS: Final = (log, overlaps, versions, save, restore)

@@ -12,14 +12,14 @@ import orjson
 from rich.text import Text
 
 from tallystick import JSON, ContextInfo
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick.contexts import ContextMeasure
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, LIMIT, NAME
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.json_input import read_json
+from tallystick_node.cli.json_input import read_json_file
 from tallystick_node.cli.output import cell, clock, compact_json, console, size, table, time_cell, write_json
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -80,7 +80,8 @@ def create(connection: Connection, name: str, schema_file: Path | None, exist_ok
 
 
 def _read_schema(file: Path) -> dict[str, JSON]:
-    schema = read_json(file.read_bytes(), str(file))
+    with file.open("rb") as opened:
+        schema = read_json_file(opened, str(file))
     if not isinstance(schema, dict):
         raise CliError(
             f'{file}: a schema is an object, such as {{"roots": {{"tasks": {{"type": "map"}}}}}}', ExitCode.USAGE
@@ -96,7 +97,7 @@ async def _create(
     if connection.as_json:
         write_json(json_records.info(info))
     else:
-        click.echo(printable(f"{info.name}: guid {info.guid.hex()}, epoch {info.epoch}"))
+        click.echo(one_line(f"{info.name}: guid {info.guid.hex()}, epoch {info.epoch}"))
 
 
 @click.command()
@@ -115,7 +116,7 @@ async def _describe(connection: Connection, name: str) -> None:
         return
     out = console()
     for word, text in _description_rows(measure):
-        out.print(Text.assemble((f"{word:<12} ", "bold"), printable(text)), soft_wrap=True)
+        out.print(Text.assemble((f"{word:<12} ", "bold"), one_line(text)), soft_wrap=True)
 
 
 def _description_rows(measure: ContextMeasure) -> list[tuple[str, str]]:
@@ -159,7 +160,7 @@ async def _delete(connection: Connection, name: str, *, yes: bool, actor: str) -
     if connection.as_json:
         write_json({"context": name, "guid": info.guid.hex(), "revision": str(revision)})
     else:
-        click.echo(printable(f"deleted {name}"))
+        click.echo(one_line(f"deleted {name}"))
 
 
 COMMANDS: Final = (list_contexts, create, describe, delete)

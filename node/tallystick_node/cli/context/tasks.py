@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from tallystick._model.json import to_time
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME
@@ -102,7 +102,7 @@ def _print_result(
     if connection.as_json:
         write_json({"context": name, "board": board, "task": task, "changed": is_changed}, indent=False)
     else:
-        click.echo(printable(f"{done} {task}" if is_changed else f"{task} {otherwise}"))
+        click.echo(one_line(f"{done} {task}" if is_changed else f"{task} {otherwise}"))
 
 
 COMMANDS: Final = (claims, release, reopen)

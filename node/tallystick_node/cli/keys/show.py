@@ -8,7 +8,7 @@ from typing import TypedDict
 
 import click
 
-from tallystick._printable import printable
+from tallystick._printable import one_line
 from tallystick_node.cli.keys.options import data_folder, folder_argument
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.storage_access import storage_failures
@@ -56,4 +56,4 @@ def show(folder: Path, as_json: bool) -> None:
         lines.append(f"data key {key['id']}, made {key['made']}, files: {key['files']}")
         lines += [f"  opened by {name}" for name in key["wrapped_by"]]
     for line in (*lines, *(f"plain: {name}" for name in plain)):
-        click.echo(printable(line))
+        click.echo(one_line(line))
