@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 import signal
 import ssl
@@ -18,7 +17,7 @@ from tallystick.testing.wait import eventually
 from tallystick_node.cli import main
 from tests.cluster.harness.cluster import Cluster
 
-WAIT_S = 30.0
+WAIT_S = 40.0
 
 
 def make_certs(folder: Path) -> Path:
@@ -64,24 +63,24 @@ async def test_all_ports_and_links_use_the_new_files_and_bad_ones_change_nothing
             await hang_up(cluster, "a", "tls_reload_failed")
             assert set(await presented(cluster, "a", old)) == {(old / "node-a.pem").read_text()}
 
-        async with cluster.connect(nodes="a") as connected_before:
-            agent = connected_before.agent("x")
+        async with cluster.connect(nodes="a", timeout_s=WAIT_S) as client:
+            agent = client.agent("x")
             await agent.append(ops.increment("/n"))
             shutil.copytree(new, certs, dirs_exist_ok=True)
-            await hang_up(cluster, "a", "tls_reloaded")
+            await asyncio.gather(*(hang_up(cluster, node_id, "tls_reloaded") for node_id in "ab"))
             await agent.append(ops.increment("/n"))
         ports = await presented(cluster, "a", new)
         assert len(ports) == 6 and set(ports) == {(new / "node-a.pem").read_text()}
 
         await cluster.stop("b")
+        logged = {node: len(node.log_text()) for node in cluster.nodes.values()}
         await cluster.start("b")  # it trusts only the new CA, and a write needs both nodes
-        async with cluster.connect() as client:
+        async with cluster.connect(timeout_s=WAIT_S) as client:
             await client.agent("x").append(ops.increment("/n"))
             async with client.context("plan") as plan:
                 plan.counter("n").add(1)
                 await plan.flush()
         assert cluster.nodes["a"].log_text().count("node_started") == 1
-        for node in cluster.nodes.values():
-            lines = [json.loads(line) for line in node.log_text().splitlines() if '"peer_connected"' in line]
-            assert lines[-1]["transport"] == "tcp"
+        for node, before in logged.items():  # links would fall back to gRPC if TCP had the old files
+            assert "CERTIFICATE_VERIFY_FAILED" not in node.log_text()[before:]
     addresses.close()

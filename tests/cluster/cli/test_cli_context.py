@@ -260,3 +260,15 @@ async def test_people_see_the_sum_of_a_counter(three: Cluster) -> None:
         after = ("--after", (await plan.flush()).to_json())
     assert json.loads(await shell.good("show", "counted", *after)) == {"tokens": 1200}
     assert list((await shell.json("show", "counted", *after))["tokens"].values()) == [1200]
+
+
+async def test_stored_text_stays_on_its_line(three: Cluster) -> None:
+    shell, forged = Shell(three), "a\nforged"
+    await shell.good("create", "lines", "--actor", forged)
+    async with three.connect(nodes=["a"]) as client, client.context("lines") as plan:
+        with plan.transaction(forged):
+            plan.map(forged)["key"] = forged
+        await plan.flush()
+    for command in ("log", "describe"):
+        printed = await shell.good(command, "lines")
+        assert "a\\nforged" in printed and "\nforged" not in printed

@@ -31,6 +31,9 @@ _ADVICE: Final[Mapping[Reason, str]] = {
     Reason.STALE_OWNER: "Nothing was written: a running program holds the agent's lease. Try again after it has ended, "
     "or fork a branch and write there.",
     Reason.COMPACTED: "This part of the history was removed. Use oldest_seq or a later one.",
+    Reason.INVALID_REQUEST: "Nothing was written. Call the tool again with corrected arguments.",
+    Reason.INVALID_VALUE: "Nothing was written. Call the tool again with a corrected value.",
+    Reason.FOLDER_REFUSED: "Report this to the user: the server cannot use its folder.",
     Reason.TOO_LARGE: "Send less in one call.",
     Reason.SCHEMA_VIOLATION: "Nothing was written. Correct the value so that it fits the schema.",
     Reason.INVALID_NAME: "Correct the name. Those of agents, branches, checkpoints and contexts have up to 200 "
