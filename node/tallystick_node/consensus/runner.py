@@ -237,6 +237,15 @@ class Runner(Generic[Result]):
             self._wake.set()
             return await done
 
+    def keep_lost_writes(self, index: int) -> None:
+        """Stop taking part, because the others lack the committed entry at `index`. Call it between two cycles."""
+        self._replica.stop_participating(index)
+        extra = {"event": "writes_lost", "from_index": index, "log_end": self._replica.log_end[1]}
+        log.critical(
+            "the other members lost writes that this node has: it keeps them, and does not take part in the cluster",
+            extra=extra,
+        )
+
     def _unavailable_error(self) -> TallystickError:
         if self._stopping:
             return Unavailable("this node is stopping", reason=Reason.STOPPING)
@@ -272,13 +281,7 @@ class Runner(Generic[Result]):
         try:
             ready = self._replica.step()
         except CommittedEntryLostError as error:
-            self._replica.stop_participating(error.index)
-            extra = {"event": "writes_lost", "from_index": error.index, "log_end": self._replica.log_end[1]}
-            log.critical(
-                "the other members lost writes that this node has: it keeps them, and does not take part "
-                "in the cluster",
-                extra=extra,
-            )
+            self.keep_lost_writes(error.index)
             return
         self._send(ready.send_now)
         if ready.send_now:

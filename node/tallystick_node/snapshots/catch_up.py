@@ -8,6 +8,8 @@ the state, and the journal if necessary.
 - An error before the replacement leaves the node unchanged, and the download is repeated while it is needed.
 - The state never goes back, since events after it may have been read already. A copy that is older than the state is
   discarded.
+- A copy that lacks events of this node's state is discarded too. The node then has the only copy of those writes, so it
+  keeps them, stops taking part and raises `LOST_WRITES`.
 - An error during the replacement stops the node, and the next start finishes it (`storage.state.install`).
 """
 
@@ -19,6 +21,7 @@ import itertools
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -29,15 +32,21 @@ from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.snapshots.download import DownloadedSnapshot, SnapshotError, fetch_snapshot
-from tallystick_node.storage.errors import StorageError
+from tallystick_node.storage.errors import DatabaseDamagedError, StorageError
 from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import INCOMING_PREFIX, discard, finish_install, stage, staged
+from tallystick_node.storage.state.lost_events import EventMark, lacks_events
 
 RETRY_S: Final = 1.0
 """Interval between attempts."""
 
 log = logging.getLogger(__name__)
+
+
+class _OtherHistoryError(Exception):
+    """A peer's copy lacks events that this node has applied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,18 +101,39 @@ class CatchUp:
             incoming = self._folder / f"{INCOMING_PREFIX}{next(self._numbers)}"
             try:
                 fetched = await self._fetch(peer_id, endpoint, reach_index, incoming)
-                await asyncio.to_thread(stage, self._folder, incoming, key=fetched.key)
+                check = partial(_check_history, self._own_events(fetched))
+                await asyncio.to_thread(stage, self._folder, incoming, key=fetched.key, check=check)
+            except _OtherHistoryError:
+                await self._remove(incoming)
+                await self._parts.runner.replace_state(self._keep_lost_writes)
+                return True
             except (SnapshotError, StorageError, OSError) as error:
                 log.warning(
                     "could not download a copy of the state from a peer",
                     extra={"event": "snapshot_failed", "peer_id": peer_id, "why": str(error)},
                 )
-                with contextlib.suppress(OSError):
-                    await asyncio.to_thread(self._host.files.remove, incoming)  # or failed copies fill the disk
+                await self._remove(incoming)
                 continue
             await self._exchange(peer_id, fetched)
             return True
         return False
+
+    async def _remove(self, incoming: Path) -> None:
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(self._host.files.remove, incoming)  # or failed copies fill the disk
+
+    def _own_events(self, fetched: DownloadedSnapshot) -> list[EventMark]:
+        """Return the events that the copy must have: none if it is too old to be installed, or the state was lost."""
+        if fetched.index <= self._parts.database.applied_index or self._parts.replica.is_behind:
+            return []
+        try:
+            return self._parts.database.newest_events()
+        except DatabaseDamagedError:  # the copy repairs it
+            return []
+
+    def _keep_lost_writes(self) -> bool:
+        self._parts.runner.keep_lost_writes(self._parts.database.applied_index)
+        return False  # the state stays
 
     def _peers_leader_first(self) -> list[tuple[str, str]]:
         """Return ids and endpoints of the peers. The leader comes first, since it is never behind."""
@@ -148,6 +178,11 @@ class CatchUp:
                 "size_bytes": fetched.size_bytes,
             },
         )
+
+
+def _check_history(own: list[EventMark], copy: SqliteConnection) -> None:
+    if lacks_events(copy, own):
+        raise _OtherHistoryError
 
 
 def install_staged_copy(folder: Path, database: Database, journal: Journal) -> bool:

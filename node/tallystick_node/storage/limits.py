@@ -96,3 +96,9 @@ TIMELINE_STEPS: Final = 1_000_000
 
 TIMELINE_EVENTS: Final = 100_000
 """Events of all agents that one timeline searches for changes of a lease, from the end of its range backwards."""
+
+COMPARED_EVENTS: Final = 256
+"""Newest events of a node that it looks for in a peer's copy of the state, before that copy replaces its own."""
+
+COMPARED_EVENTS_BYTES: Final = 4 * 1024 * 1024
+"""Size of those events after which no older ones are read."""

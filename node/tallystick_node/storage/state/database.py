@@ -28,6 +28,7 @@ from tallystick_node.storage.state.applied_mark import AppliedEntry, AppliedMark
 from tallystick_node.storage.state.background_work import BackgroundWork
 from tallystick_node.storage.state.committing import Committing, Reached
 from tallystick_node.storage.state.export import ExportStoppedError, SnapshotFile, export
+from tallystick_node.storage.state.lost_events import EventMark, newest_events
 from tallystick_node.storage.state.meta import RecentDigests, load_members, load_meta, save_members
 from tallystick_node.storage.state.past_states import PastStates, changed_logs, rebuild_cost, rebuild_state
 from tallystick_node.storage.state.queries import StateQueries
@@ -209,6 +210,11 @@ class Database:
             DatabaseDamagedError: the database is damaged; the node must stop.
         """
         self._committing.commit()
+
+    def newest_events(self) -> list[EventMark]:
+        """Commit, and return the newest events for `lost_events.lacks_events`. Raises as `commit`."""
+        self.commit()
+        return newest_events(self._sql)
 
     def digest_at(self, index: int) -> bytes | None:
         """Return the running digest after the entry at `index`, or None if it is not in memory, as after a restart."""

@@ -17,6 +17,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,7 @@ from tallystick_node.storage.encryption.databases import convert_database
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.files import FileSystem, RealFiles
 from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.export import SnapshotFile
 from tallystick_node.storage.state.meta import load_meta
 from tallystick_node.storage.state.sql_schema import migrate_copy, open_read_only
@@ -44,11 +46,19 @@ _BESIDE: Final = ("-wal", "-shm")
 """Suffixes of SQLite's own files. The WAL of another database would destroy the one that it is next to."""
 
 
-def stage(folder: Path, incoming: Path, *, key: FileKey | None = None, files: FileSystem | None = None) -> SnapshotFile:
+def stage(
+    folder: Path,
+    incoming: Path,
+    *,
+    key: FileKey | None = None,
+    check: Callable[[SqliteConnection], None] = lambda _copy: None,
+    files: FileSystem | None = None,
+) -> SnapshotFile:
     """Verify a received copy and make it the next state. Slow for a large copy, so call it on a thread.
 
     `incoming` must be in `folder`. A copy staged earlier and not installed is replaced. `key` is the sender's key of
     the copy. It is stored nowhere: the copy gets a new key of this folder, or becomes plain if the folder is.
+    `check` gets the verified copy, and refuses it by raising an error.
 
     Raises:
         DatabaseDamagedError, WrongKeyError: the copy is damaged, or has another key. It stays where it is.
@@ -61,6 +71,7 @@ def stage(folder: Path, incoming: Path, *, key: FileKey | None = None, files: Fi
     migrate_copy(incoming)
     with closing(open_read_only(incoming)) as sql:
         verify(sql)
+        check(sql)
         meta = load_meta(sql)
     with closing(files.open_append(incoming)) as file:
         file.fdatasync()
