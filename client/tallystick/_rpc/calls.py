@@ -196,7 +196,7 @@ class Calls:
         """
         to_leader = consistency is Consistency.LINEARIZABLE
         answer = await self._unary(method, request, self.retry(timeout_s), to_leader=to_leader, writes=False)
-        self.session.saw(answer.header.revision)
+        self.session.saw_header(answer.header)
         return answer
 
     def key(self, given: str | None) -> str:

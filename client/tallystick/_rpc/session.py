@@ -25,6 +25,17 @@ class Session:
     def __init__(self) -> None:
         self._positions: dict[int, int] = {}
         self._options: common_pb2.ReadOptions | None = None
+        self._floor_group = self._epoch_floor = 0
+
+    def saw_header(self, header: common_pb2.ResponseHeader) -> None:
+        """Record the revision of a response, and the floor of epochs if the cluster was restored."""
+        self.saw(header.revision)
+        if header.epoch_floor:
+            self._floor_group, self._epoch_floor = header.revision.group, header.epoch_floor
+
+    def epoch_floor(self, group: int) -> int:
+        """Return the number above which new epochs must be, after a response with a revision of this group."""
+        return self._epoch_floor if group == self._floor_group else 0
 
     def saw(self, revision: common_pb2.Revision | Revision) -> None:
         """Record a revision if it is the highest of its group."""

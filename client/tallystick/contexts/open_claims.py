@@ -20,4 +20,11 @@ def open_claims(calls: Calls, namespace: str, actor: str, guid: bytes, root: str
         actor=actor,
         consistency=Consistency.LINEARIZABLE,
     )
-    return Claims(log, calls.outside, actor=actor, holder=holder, background=calls.background)
+    return Claims(
+        log,
+        calls.outside,
+        actor=actor,
+        holder=holder,
+        background=calls.background,
+        epoch_floor=calls.session.epoch_floor,
+    )

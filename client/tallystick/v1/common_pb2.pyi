@@ -261,12 +261,15 @@ class ResponseHeader(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     LEADER_ENDPOINT_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
+    EPOCH_FLOOR_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """the responding node"""
     leader_endpoint: _builtins.str
     """client endpoint of the leader, if this node knows one: send writes there"""
     age_ms: _builtins.int
     """local reads: time since this node's last contact with a leader"""
+    epoch_floor: _builtins.int
+    """in a restored cluster: new epochs of leases and claims are above it; else 0"""
     @_builtins.property
     def revision(self) -> Global___Revision:
         """the node's applied revision at the time of the response"""
@@ -278,10 +281,11 @@ class ResponseHeader(_message.Message):
         node_id: _builtins.str = ...,
         leader_endpoint: _builtins.str = ...,
         age_ms: _builtins.int = ...,
+        epoch_floor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "leader_endpoint", b"leader_endpoint", "node_id", b"node_id", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "epoch_floor", b"epoch_floor", "leader_endpoint", b"leader_endpoint", "node_id", b"node_id", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LeaseServiceStub(object):
-    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition increments it,
+    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
     """
@@ -70,7 +70,7 @@ class LeaseServiceStub(object):
 
 
 class LeaseServiceServicer(object):
-    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition increments it,
+    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
     """
@@ -156,7 +156,7 @@ def add_LeaseServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LeaseService(object):
-    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition increments it,
+    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
     """

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LeaseServiceStub:
-    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition increments it,
+    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
     """
@@ -49,7 +49,7 @@ class LeaseServiceStub:
 
 @_typing.type_check_only
 class LeaseServiceAsyncStub(LeaseServiceStub):
-    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition increments it,
+    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
     """
@@ -67,7 +67,7 @@ class LeaseServiceAsyncStub(LeaseServiceStub):
     ListLeases: _aio.UnaryUnaryMultiCallable[_lease_pb2.ListLeasesRequest, _lease_pb2.ListLeasesResponse]  # type: ignore[assignment]
 
 class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
-    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition increments it,
+    """A lease is the exclusive right to write an agent's log. Its epoch is a fencing token: each acquisition raises it,
     and it is never reset. A write with an older epoch is refused as STALE_OWNER at commit time. A lease belongs to a
     name, so the agent need not exist.
     """

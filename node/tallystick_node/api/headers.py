@@ -28,6 +28,7 @@ class NodePosition:
     position: int
     leader_endpoint: str
     age_ms: int
+    epoch_floor: int = 0
 
 
 class Headers:
@@ -54,6 +55,7 @@ class Headers:
             node_id=self._node_id,
             leader_endpoint=now.leader_endpoint,
             age_ms=now.age_ms,
+            epoch_floor=now.epoch_floor,
         )
 
 

@@ -8,6 +8,8 @@
   one `RestoreId`.
 - The old cluster continued after the backup, and clients remember that. So the new cluster never reuses an id:
   revisions have another group, writer ids of documents start far higher, and update logs have new names.
+- Epochs of leases and claims are fencing tokens, so they must also grow. They continue from the time of the restore in
+  microseconds. No epoch grows as fast as that, so this is also beyond those of an earlier restore of the same backup.
 - The databases keep the keys of the source while they are prepared, and are then converted from key to key.
 """
 
@@ -25,7 +27,7 @@ from tallystick_node.backups import file
 from tallystick_node.backups.access import KeptAccess, RestoredAccess, restored_document
 from tallystick_node.backups.data_folder import JOURNAL_NAME, cluster_of, copy_data
 from tallystick_node.backups.keys import RestoreKeys, restore_keys
-from tallystick_node.consensus.members import FIRST_GROUP, Members, decode_members
+from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, NEWEST_VERSION, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
@@ -49,6 +51,7 @@ from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.replaced_folder import is_of_audit
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import STATE_NAME
+from tallystick_node.storage.state.leases import highest_epoch, save_epoch_floor
 from tallystick_node.storage.state.sql_schema import open_sql
 from tallystick_node.storage.state.verify import verify
 
@@ -60,6 +63,11 @@ _MADE_FILES: Final = (STATE_NAME, KEYRING_NAME, KEYRING_NAME + OLD_SUFFIX, f"{ID
 _MADE_FOLDERS: Final = (JOURNAL_NAME, DOCUMENTS_FOLDER, UNFINISHED_NAME)
 _NOT_DATA: Final = frozenset({LOCK_NAME, REFUSED_PIN_NAME, "lost+found"})
 _DIGEST_BYTES: Final = 4
+_TIME_BYTES: Final = 6
+_LAST_UNIX_MS: Final = 2**52 // 1000
+"""A later time counts as this one, in the year 2112, so that epochs stay below 2**53."""
+_EPOCHS_BEYOND: Final = 10**7
+"""Least distance from the epochs in the backup, in case the clock is behind."""
 _WRITERS_BEYOND: Final = 2**41
 _DOCUMENTS_PAGE: Final = 500
 _WRITERS_PER_GROUP: Final = 256
@@ -73,19 +81,26 @@ def writers_between(group: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class RestoreId:
-    """Id that the nodes of one restored cluster share, written as `GROUP-DIGEST`.
+    """Id that the nodes of one restored cluster share, written as `GROUP-HEX`. The hex digits have digest and time.
 
     Attributes:
         group: group of the cluster's revisions, from 2 to 2**32 - 1.
         digest: digest of the restored state, the members, the cluster id and the access rules, which must be equal on
             all nodes. Empty means that it is not checked.
+        time_unix_ms: when the first node was restored. It is 0 if an older version did that, which raised no epochs.
     """
 
     group: int
     digest: bytes = b""
+    time_unix_ms: int = 0
 
     def __str__(self) -> str:
-        return f"{self.group}-{self.digest.hex()}"
+        return f"{self.group}-{self.digest.hex()}{self.time_bytes.hex()}"
+
+    @property
+    def time_bytes(self) -> bytes:
+        """The time as it is in the text form; empty if there is none."""
+        return self.time_unix_ms.to_bytes(_TIME_BYTES) if self.time_unix_ms else b""
 
     @classmethod
     def parse(cls, text: str) -> RestoreId:
@@ -94,9 +109,9 @@ class RestoreId:
         if not (group.isascii() and group.isdecimal()) or not FIRST_GROUP < int(group) < 2**32:
             raise ValueError(f"{text!r} is not a restore id; use the one printed by the restore of the first node")
         found = bytes.fromhex(digest)
-        if len(found) != _DIGEST_BYTES:
+        if len(found) not in (_DIGEST_BYTES, _DIGEST_BYTES + _TIME_BYTES):
             raise ValueError(f"{text!r} is an incomplete restore id; copy all of it")
-        return cls(int(group), found)
+        return cls(int(group), found[:_DIGEST_BYTES], int.from_bytes(found[_DIGEST_BYTES:]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,18 +255,21 @@ def _prepare(
 ) -> Restored:
     """Verify the copied data, and make it the state of a new cluster."""
     has_documents = _verify(making)
+    if restore_id.time_unix_ms:
+        _raise_epochs(making / STATE_NAME, restore_id.time_unix_ms)
     with closing(Database.open(making / STATE_NAME, checked_bytes=0)) as database:
         old = decode_members(database.members) if database.members is not None else Members.of(())
         if restore_id.group == old.group:
             raise WrongDataFolderError(f"the cluster of {source} has the group {old.group}: omit --restore-id")
-        stored = members.numbered(old.version, restore_id.group, old.effects_id).encode()
+        stored = _numbered(members, old, restore_id).encode()
         rules = database.reads.access.current()
         document, access = restored_document(rules.document, kept)
         changes = [] if document == rules.document else [SetAccess(rules.time_unix_ms, document, rules.position, ACTOR)]
-        digest = hashlib.sha256(database.digest + stored + cluster_id.encode() + document).digest()[:_DIGEST_BYTES]
+        shared = database.digest + stored + cluster_id.encode() + document + restore_id.time_bytes
+        digest = hashlib.sha256(shared).digest()[:_DIGEST_BYTES]
         if restore_id.digest not in (b"", digest):
             raise WrongDataFolderError(
-                f"the first node was restored from another backup than {source}, or with another cluster id "
+                f"the first node was restored from another backup than {source}, or with another version, cluster id "
                 "or other members: give the same members and addresses on all nodes"
                 + (", and --keep-tokens on all or none" if access is not None else "")
             )
@@ -263,7 +281,21 @@ def _prepare(
         database.checkpoint()
         position, agents = database.position, database.reads.agent_count
     _begin_journal(making / JOURNAL_NAME, index, term)
-    return Restored(RestoreId(restore_id.group, digest), position, agents, "", has_documents, access)
+    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access)
+
+
+def _raise_epochs(path: Path, time_unix_ms: int) -> None:
+    with closing(open_sql(path, busy_timeout_s=0)) as sql:
+        save_epoch_floor(sql, max(min(time_unix_ms, _LAST_UNIX_MS) * 1000, highest_epoch(sql) + _EPOCHS_BEYOND))
+
+
+def _numbered(members: Members, old: Members, restore_id: RestoreId) -> Members:
+    """Return the members of the new cluster. Its version keeps out older nodes, which would give out lower epochs."""
+    if not restore_id.time_unix_ms:
+        return members.numbered(old.version, restore_id.group, old.effects_id)
+    drawn = hashlib.sha256(f"effects {restore_id.group} {restore_id.time_unix_ms}".encode()).digest()
+    version = max(old.version, NEWEST_VERSION)
+    return members.numbered(version, restore_id.group, old.effects_id or drawn[:EFFECTS_ID_BYTES])
 
 
 def _unseals(database: Database) -> Iterator[StartEpoch]:

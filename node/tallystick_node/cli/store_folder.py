@@ -57,7 +57,7 @@ def stopped_data(source: Path) -> Iterator[Path]:
 
 def new_restore_id() -> RestoreId:
     """Return the id with which the first node of a cluster is restored."""
-    return RestoreId(FIRST_GROUP + 1 + secrets.randbelow(_GROUPS))
+    return RestoreId(FIRST_GROUP + 1 + secrets.randbelow(_GROUPS), time_unix_ms=max(time.time_ns() // 1_000_000, 1))
 
 
 def restore_nodes(backup: Path, nodes: Sequence[LocalNode], cluster_id: str) -> None:

@@ -141,6 +141,11 @@ class LeaseTables(Protocol):
         """Number of leases that are held now."""
         ...
 
+    @property
+    def epoch_floor(self) -> int:
+        """New epochs are above it. A restore raises it, since the old cluster continued after its backup."""
+        ...
+
     def lease(self, target: Target) -> LeaseRecord | None:
         """Return the lease of a log, or None if it was never acquired."""
         ...
@@ -226,7 +231,7 @@ def _acquire(tables: Tables, command: AcquireLease) -> Applied:
         )
     begun = LeaseRecord(
         target=command.target,
-        epoch=lease.epoch + 1 if lease is not None else 1,
+        epoch=max(lease.epoch if lease is not None else 0, tables.leases.epoch_floor) + 1,
         holder=command.holder,
         ttl_ms=command.ttl_ms,
         change=LeaseChange.ACQUIRED,

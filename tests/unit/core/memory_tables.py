@@ -83,6 +83,7 @@ class MemoryLeases:
 
     def __init__(self) -> None:
         self.records: dict[Target, LeaseRecord] = {}
+        self.epoch_floor = 0
 
     @property
     def held_count(self) -> int:

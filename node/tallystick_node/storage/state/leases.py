@@ -4,6 +4,8 @@
   buffered rows first, any other query writes them first.
 - The verification compares the sum of all lease epochs (fencing tokens) with the acquisitions in `events`. Otherwise a
   missing row would go unnoticed: the lease would start again at epoch 1, and an old holder could write again.
+- In a restored cluster, epochs continue above a floor. It is in a row of `keys` with the log number 0, as the number of
+  erasures is. Epochs have gaps there, so the verification looks up the lease of each acquisition instead.
 """
 
 from __future__ import annotations
@@ -15,13 +17,16 @@ from typing import Final
 
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.types import Target
+from tallystick_node.storage.checksums import check_sum, key_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page
-from tallystick_node.storage.sqlite import Row, SqliteConnection
-from tallystick_node.storage.state.rows.leases import LEASE_SELECT, LEASE_UPSERT, lease_of, lease_row
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
+from tallystick_node.storage.state.rows.leases import LEASE_SELECT, LEASE_UPSERT, lease_decided_of, lease_of, lease_row
 
 LEASES_KEPT: Final = 16_384
 """Names in the cache, including those without a lease. The least recently used ones are dropped first."""
+
+_FLOOR_ROW: Final = (0, "epoch_floor")
 
 
 class SqlLeaseTables:
@@ -29,9 +34,11 @@ class SqlLeaseTables:
 
     Attributes:
         held_count: number of leases held now.
+        epoch_floor: new epochs are above it; 0 unless the cluster was restored.
     """
 
     held_count: int
+    epoch_floor: int = 0
 
     def __init__(self, sql: SqliteConnection) -> None:
         self._sql = sql
@@ -120,6 +127,11 @@ class LeaseQueries:
         """Number of leases held now, in all namespaces."""
         return self._tables.held_count
 
+    @property
+    def epoch_floor(self) -> int:
+        """New epochs of leases and claims are above it; 0 unless the cluster was restored."""
+        return self._tables.epoch_floor
+
     def lease(self, target: Target) -> LeaseRecord | None:
         """Return the lease of a log, or None if it was never acquired."""
         return self._tables.stored(target)
@@ -152,21 +164,60 @@ class LeaseQueries:
         return Page([lease_of(self._sql, row) for row in rows[:limit]], len(rows) > limit)
 
 
+def load_epoch_floor(sql: SqliteConnection) -> int:
+    """Return the number above which new epochs are. Raises DatabaseDamagedError if its row is damaged."""
+    row = sql.row("SELECT * FROM keys WHERE log = ? AND key = ?", _FLOOR_ROW)
+    if row is None:
+        return 0
+    *columns, stored = row
+    check_sum(sql.path, "the floor of epochs", stored, *columns)
+    return int(columns[-1])
+
+
+def highest_epoch(sql: SqliteConnection) -> int:
+    """Return the highest epoch of any lease, or the floor if that is higher."""
+    return max(load_epoch_floor(sql), int(sql.rows("SELECT coalesce(max(epoch), 0) FROM leases")[0][0]))
+
+
+def save_epoch_floor(sql: SqliteConnection, floor: int) -> None:
+    """Store the floor of epochs in a database that no node has open."""
+    row = (*_FLOOR_ROW, MAX_INTEGER, b"", 0, floor)  # this number keeps it from being removed with old receipts
+    sql.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", (*row, key_sum(*row)))
+
+
 # The JSON text of an acquisition starts with "[1,".
-_ACQUISITIONS = "SELECT count(*) FROM events WHERE kind = 6 AND substr(body, 1, 3) = x'5B312C'"
+_ACQUISITIONS: Final = "FROM events WHERE kind = 6 AND substr(body, 1, 3) = x'5B312C'"
+
+
+def _has_newest_epochs(sql: SqliteConnection, lease_count: int) -> bool:
+    """Return whether each acquisition has a lease with at least its epoch, and each lease its last acquisition."""
+    tables, last_ones = SqlLeaseTables(sql), 0
+    with closing(sql.each(f"SELECT position, seq, time_unix_ms, actor, body {_ACQUISITIONS}")) as rows:
+        for row in rows:
+            event = lease_decided_of(*row)
+            lease = tables.lease(event.target)
+            if lease is None or lease.epoch < event.epoch:
+                return False
+            last_ones += lease.epoch == event.epoch
+    return last_ones == lease_count
 
 
 def check_leases(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a lease is damaged or missing."""
-    epochs = held = 0
+    count = epochs = held = 0
     with closing(sql.each(LEASE_SELECT)) as rows:
         for row in rows:
             lease = lease_of(sql, row)
+            count += 1
             epochs += lease.epoch
             held += lease.is_held
             if sql.row("SELECT kind FROM events WHERE position = ? AND kind = 6", (lease.position,)) is None:
                 raise DatabaseDamagedError(sql.path, f"the lease of {lease.target} has no event")
-    if sql.row(_ACQUISITIONS) != (epochs,):
+    if load_epoch_floor(sql):
+        is_complete = _has_newest_epochs(sql, count)
+    else:
+        is_complete = sql.row(f"SELECT count(*) {_ACQUISITIONS}") == (epochs,)
+    if not is_complete:
         raise DatabaseDamagedError(sql.path, "a lease that was acquired is missing")
     if sql.row("SELECT count(*) FROM leases WHERE change = 1") != (held,):
         raise DatabaseDamagedError(sql.path, "a held lease is missing in its index")

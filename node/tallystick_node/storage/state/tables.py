@@ -38,7 +38,7 @@ from tallystick_node.storage.state.erasures import SqlErasureTables, hashed_key
 from tallystick_node.storage.state.events import EventRow, find_event, insert_events
 from tallystick_node.storage.state.head_cache import Heads
 from tallystick_node.storage.state.keys_in_use import KeysInUse
-from tallystick_node.storage.state.leases import SqlLeaseTables
+from tallystick_node.storage.state.leases import SqlLeaseTables, load_epoch_floor
 from tallystick_node.storage.state.log_cache import LogCache, StoredLog
 from tallystick_node.storage.state.logs import remove_agent, remove_branch
 from tallystick_node.storage.state.merges import SqlMergeTables
@@ -158,6 +158,7 @@ class SqlTables:
         self.access.reset()
         self.erasures.reset()
         self.leases.forget()
+        self.leases.epoch_floor = load_epoch_floor(self._sql)
         if waiting is None:
             meta, held_count = load_meta(self._sql), self.leases.count_held()
             waiting = WaitingRows([], 0, {}, {}, {}, held_count, meta.position, meta.last_log, meta.agents)
