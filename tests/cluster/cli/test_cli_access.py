@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import pty
 import shlex
+import subprocess
+import sys
 
 import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 
-from tallystick import Denied, ops
+from tallystick import Denied, Invalid, Reason, ops
 from tallystick_node.access.rules import Grant, Right, Rules
 from tallystick_node.cli import main
 from tallystick_node.cli.access.change import change_rules
@@ -228,3 +231,47 @@ async def test_there_are_no_rules_without_tls_or_in_a_folder(tmp_path):
         async with plain.connect() as client:
             await client.agent("a").append(ops.set("/n", 1))
     assert "in a folder" in (await run("access", "enable", "-e", tmp_path / "store", code=1)).stderr
+
+
+def connection_flags(cluster):
+    cert, key = cluster.certificate(ADMIN)
+    return ["-e", cluster.endpoint("a"), "--tls-ca", cluster.certs / "ca.pem", "--tls-cert", cert, "--tls-key", key]
+
+
+@pytest.mark.parametrize("words", [["enable", "--dry-run"], ["disable"], ["apply", "-"]])
+async def test_a_script_that_ends_the_enforcement_is_warned_and_the_status_shows_it(cluster, words):
+    assert "not enforced" not in (await run("status", *connection_flags(cluster))).stdout
+    document = json.dumps({"format": 1, "mode": "log", "grants": [ADMINS]})
+    assert "were enforced, and no longer are" in (await access(cluster, *words, input=document)).stderr
+    assert "Warning" not in (await access(cluster, *words, input=document)).stderr
+    assert "not enforced" in (await run("status", *connection_flags(cluster))).stdout
+
+
+@pytest.mark.parametrize(("typed", "flags", "mode"), [("n", [], "enforce"), ("y", [], "log"), ("", ["--yes"], "log")])
+async def test_a_terminal_is_asked_before_the_enforcement_ends(cluster, typed, flags, mode):
+    words = [sys.executable, "-m", "tallystick_node.cli", "access", "enable", "--dry-run", *connection_flags(cluster)]
+    keyboard, terminal = pty.openpty()
+    try:
+        os.write(keyboard, f"{typed}\n".encode())
+        streams = {"stdin": terminal, "stdout": terminal, "stderr": terminal}
+        done = await asyncio.to_thread(subprocess.run, [*words, *flags], **streams, timeout=120)
+    finally:
+        os.close(terminal)
+        os.close(keyboard)
+    assert (done.returncode, (await shown(cluster))["mode"]) == (int(mode == "enforce"), mode)
+
+
+async def test_names_with_stray_spaces_are_stored_with_a_warning(cluster):
+    assert "'ann ' has stray white space" in (await access(cluster, "grant", "ann ", "status")).stderr
+    assert not (await access(cluster, "grant", "Ann Lee", "status")).stderr
+    document = {"format": 1, "mode": "enforce", "grants": [ADMINS], "blocked": ["eve", " mal", "group: ops"]}
+    warned = (await apply(cluster, document)).stderr
+    assert "does not match 'mal'" in warned and "does not match 'group:ops'" in warned
+    assert (await shown(cluster))["blocked"] == document["blocked"]
+
+
+async def test_rules_that_are_too_large_are_refused_before_they_are_parsed(cluster):
+    async with cluster.connect() as client:
+        with pytest.raises(Invalid) as refused:
+            await client.access.set({"unknown": "x" * 2**20}, expected=(await client.access.get()).revision)
+    assert refused.value.reason is Reason.TOO_LARGE

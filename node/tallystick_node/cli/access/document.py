@@ -15,6 +15,7 @@ from tallystick_node.access import limits
 from tallystick_node.access.rules import Rules, parse_rules
 from tallystick_node.cli.access.change import Changed, open_client, read_rules
 from tallystick_node.cli.access.report import note, report
+from tallystick_node.cli.access.warnings import YES, EnforcementCheck, names_in, warn_of_stray_spaces
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import write_json
@@ -65,8 +66,9 @@ def show(connection: Connection) -> None:
 @click.command()
 @click.argument("file", type=click.File("rb"))
 @click.option("--force", is_flag=True, help="Also undo newer changes, add or remove tokens, and unblock names.")
+@YES
 @connection_options
-def apply(connection: Connection, file: BinaryIO, *, force: bool) -> None:
+def apply(connection: Connection, file: BinaryIO, *, force: bool, yes: bool) -> None:
     """Replace the rules by those in FILE, and print what changed.
 
     FILE may be - for standard input.
@@ -76,10 +78,14 @@ def apply(connection: Connection, file: BinaryIO, *, force: bool) -> None:
     `blocked` keeps those of the cluster. No file adds a token without --force, since that may have been revoked.
     """
     wanted = read_file(file.read(_FILE_BYTES + 1), getattr(file, "name", "standard input"))
-    report(connection, asyncio.run(_apply(connection, wanted, force=force)))
+    warn_of_stray_spaces(names_in(wanted.rules))
+    check = EnforcementCheck(yes=yes)
+    changed = asyncio.run(_apply(connection, wanted, check, force=force))
+    report(connection, changed)
+    check.warn(changed.before, changed.after)
 
 
-async def _apply(connection: Connection, wanted: RulesFile, *, force: bool) -> Changed:
+async def _apply(connection: Connection, wanted: RulesFile, check: EnforcementCheck, *, force: bool) -> Changed:
     """Write once: after a conflict, a person has to look at the other change."""
     async with open_client(connection) as client:
         found, revision = await read_rules(client)
@@ -89,6 +95,7 @@ async def _apply(connection: Connection, wanted: RulesFile, *, force: bool) -> C
             return Changed(before, after, revision)
         if not force:
             _check_is_meant(wanted, before, after, revision)
+        check.confirm(before, after)
         return Changed(before, after, await client.access.set(after.to_json(), expected=revision))
 
 

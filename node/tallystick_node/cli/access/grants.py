@@ -14,6 +14,7 @@ from tallystick_node.access.rules import Grant, Rules, parse_rules
 from tallystick_node.cli.access.arguments import NAMESPACE, check_place, read_right
 from tallystick_node.cli.access.change import run_change
 from tallystick_node.cli.access.report import note, report
+from tallystick_node.cli.access.warnings import warn_of_stray_spaces
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 
@@ -43,6 +44,7 @@ def grant(
     check_place(may, within, has_names=bool(agents or contexts))
     wanted = Grant((who,), may, within, agents or None, contexts or None)
     _check_arguments(Rules(grants=(wanted,)))
+    warn_of_stray_spaces([who])
     changed = run_change(connection, lambda rules: _with_grant(rules, wanted))
     report(connection, changed)
     if who in changed.after.blocked:
@@ -76,6 +78,7 @@ def revoke(connection: Connection, what: str, *, is_name: bool) -> None:
         report(connection, run_change(connection, lambda rules: _without_token(rules, token_id)))
         return
     _check_arguments(Rules(blocked=(what,)))
+    warn_of_stray_spaces([what])
     changed = run_change(connection, lambda rules: _with_blocked(rules, what))
     report(connection, changed)
     before = changed.before

@@ -16,6 +16,7 @@ from tallystick_node.access.limits import IDENTITY_CHARS
 from tallystick_node.access.rules import ANYONE, Mode, Rules
 from tallystick_node.access.tokens import NewToken, make_token
 from tallystick_node.cli.access.change import change_rules, open_client
+from tallystick_node.cli.access.warnings import warn_of_stray_spaces
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 
@@ -38,6 +39,7 @@ def token(connection: Connection, name: str, days: float) -> None:
         raise CliError(f"NAME must have 1 to {IDENTITY_CHARS} characters, and none of : * {{", ExitCode.USAGE)
     if not days > 0:
         raise CliError("--days must be a number", ExitCode.USAGE)
+    warn_of_stray_spaces([name])
     made, rules = asyncio.run(_add(connection, name, days))
     expires_unix_ms = made.stored.expires_unix_ms or 0
     if connection.as_json:
