@@ -7,6 +7,8 @@ x-settings: &settings
   TALLYSTICK_DATA_FOLDER: /var/lib/tallystick/${CLUSTER_ID:-tallystick}
   TALLYSTICK_MEMBERS: a=node-a:7421,node-a:7420 b=node-b:7421,node-b:7420 c=node-c:7421,node-c:7420
   TALLYSTICK_AUTO_JOIN: "true"
+  # Without TLS, any other container in the network could join.
+  TALLYSTICK_AUTO_JOIN_LISTED_ONLY: "true"
   TALLYSTICK_INSECURE: "true"
   TALLYSTICK_CLIENT_ADDRESS: 0.0.0.0:7420
   TALLYSTICK_PEER_ADDRESS: 0.0.0.0:7421
@@ -27,6 +29,9 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 30s
+  # Each client needs up to two open files, and many engines allow only 1,024.
+  ulimits:
+    nofile: {soft: 65536, hard: 65536}
   healthcheck:
     test:
       - CMD

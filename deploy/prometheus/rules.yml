@@ -107,3 +107,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has a master key, but keeps plain files: {{ $labels.state }}."
+
+      # An hour leaves time for a dry run.
+      - alert: TallystickAccessNotEnforced
+        expr: tallystick_access_mode{mode=~"log|off"} == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has access rules, but does not enforce them: {{ $labels.mode }}."

@@ -215,3 +215,19 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning, state: waits_for_restart}
             exp_annotations: {summary: "a has a master key, but keeps plain files: waits_for_restart."}
+
+  - name: only rules that stay unenforced raise an alert
+    interval: 1m
+    input_series:
+      - {series: 'tallystick_access_mode{instance="a", mode="log"}', values: '1x70'}
+      - {series: 'tallystick_access_mode{instance="b", mode="off"}', values: '1x30 stale'}
+      - {series: 'tallystick_access_mode{instance="c", mode="enforce"}', values: '1x70'}
+      - {series: 'tallystick_access_mode{instance="d", mode="none"}', values: '1x70'}
+    alert_rule_test:
+      - alertname: TallystickAccessNotEnforced
+        eval_time: 20m
+      - alertname: TallystickAccessNotEnforced
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning, mode: log}
+            exp_annotations: {summary: "a has access rules, but does not enforce them: log."}

@@ -84,6 +84,11 @@ class MemberData:
         found = {node_id: why for node_id, why in sorted(self.logs.lost.items()) if node_id not in peers.connected}
         return {**found, self._local.node_id: "the others say so"} if self._has_lost_data(links) else found
 
+    def unlinked_voters(self, links: PeerLinks, peers: PeerServicer) -> set[str]:
+        """Return the other voters that may run, and with which a link is missing in either direction."""
+        others = set(self._replica.members.voter_ids) - {self._local.node_id, *self.logs.lost}
+        return others - (links.connected & peers.connected) - (links.down - peers.connected)
+
     def _has_lost_data(self, links: PeerLinks) -> bool:
         """Whether other members refuse this node because of lost data.
 

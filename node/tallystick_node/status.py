@@ -38,6 +38,9 @@ ARCHIVE: Final = "ARCHIVE"
 ACCESS_UNREADABLE: Final = "ACCESS_UNREADABLE"
 """Alarm: this node cannot read the access rules, and serves only `access_admins`."""
 
+JWT_KEYS: Final = "JWT_KEYS"
+"""Alarm: the last attempt to read `jwt_keys` failed, or found no usable key."""
+
 _MAX_AGE_MS: Final = 2**53
 
 
@@ -60,6 +63,7 @@ class NodeStatus:
         lost_data: Callable[[], dict[str, str]],
         guard: Guard,
         encryption_at: Callable[[int], str],
+        encryption_alarms: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._config = config
         self._replica = replica
@@ -75,6 +79,7 @@ class NodeStatus:
         self._lost_data = lost_data
         self._guard = guard
         self._encryption_at = encryption_at
+        self._encryption_alarms = encryption_alarms
         self._started_s = host.clock()
 
     @property
@@ -92,7 +97,8 @@ class NodeStatus:
         age_ms = int((self._host.consensus_clock() - kernel.last_leader_contact_s) * 1000)
         leader = kernel.members.get(kernel.leader_id or "")
         leader_endpoint = leader.client_endpoint if leader is not None else ""
-        return NodePosition(self._database.position, leader_endpoint, min(max(age_ms, 0), _MAX_AGE_MS))
+        age_ms = min(max(age_ms, 0), _MAX_AGE_MS)
+        return NodePosition(self._database.position, leader_endpoint, age_ms, self._database.reads.leases.epoch_floor)
 
     def report(self) -> cluster_pb2.StatusResponse:
         """Return the full status, without the response header."""
@@ -125,6 +131,8 @@ class NodeStatus:
             cluster_version=self._replica.version,
             clock_offset_ms=self._time.offset_ms,
             encryption=self._encryption_at(self._replica.version),
+            access_mode=self._guard.active.rules.mode if self._guard.active.has_document else "",
+            requires_encryption=self._config.require_encryption,
         )
 
     def describe(self, members: Members) -> list[cluster_pb2.Member]:
@@ -149,6 +157,8 @@ class NodeStatus:
         full = self._runner.full_disk.part is not None or not self._replica.accepts_writes
         diverged = self._replica.status().diverged
         audit_failure = "" if self._guard.audit is None else self._guard.audit.alarm
+        jwts = self._guard.authenticator.jwts
+        keys_failure = "" if jwts is None else jwts.keys.alarm
         return {
             **({Reason.DISK_FULL: ""} if full else {}),
             **{f"{DIVERGED}:{node_id}": "" for node_id in sorted(diverged)},
@@ -159,6 +169,8 @@ class NodeStatus:
             **self._time.alarms,
             **({ACCESS_UNREADABLE: ""} if self._guard.active.is_unreadable else {}),
             **({Reason.AUDIT_FAILED: audit_failure} if audit_failure else {}),
+            **({JWT_KEYS: f"jwt_keys cannot be used: {keys_failure}"} if keys_failure else {}),
+            **self._encryption_alarms(),
         }
 
 

@@ -79,3 +79,9 @@ def test_start_replace_back_up_and_restore_as_the_page_says(network: Network) ->
     with connect([up(network, services)["node-c"]]) as client:
         assert client.status().cluster_id == "restored"
         assert client.agent("kept").read().state == {"n": 1}
+
+
+def test_nodes_admit_only_listed_members_and_may_open_many_files() -> None:
+    for service in read_services().values():
+        assert service["environment"]["TALLYSTICK_AUTO_JOIN_LISTED_ONLY"] == "true"
+        assert service["ulimits"]["nofile"] == {"soft": 65536, "hard": 65536}

@@ -336,6 +336,8 @@ class StatusResponse(_message.Message):
     ALARM_REASONS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     ENCRYPTION_FIELD_NUMBER: _builtins.int
+    ACCESS_MODE_FIELD_NUMBER: _builtins.int
+    REQUIRES_ENCRYPTION_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     node_id: _builtins.str
     version: _builtins.str
@@ -365,6 +367,10 @@ class StatusResponse(_message.Message):
     """Encryption of the data folder: "off", "on", "waits_for_upgrade", "waits_for_restart" or "waits_for_disk_space".
     Empty: the node predates this field.
     """
+    access_mode: _builtins.str
+    """Mode of the access rules that this node has applied: "off", "log" or "enforce". Empty: there are none."""
+    requires_encryption: _builtins.bool
+    """the node exchanges no data with nodes that have no master key"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -413,10 +419,12 @@ class StatusResponse(_message.Message):
         alarm_reasons: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         cluster_version: _builtins.int = ...,
         encryption: _builtins.str = ...,
+        access_mode: _builtins.str = ...,
+        requires_encryption: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["contexts", b"contexts", "header", b"header", "retention", b"retention"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "alarm_reasons", b"alarm_reasons", "alarms", b"alarms", "applied_index", b"applied_index", "clock_offset_ms", b"clock_offset_ms", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "commit_index", b"commit_index", "contexts", b"contexts", "database_bytes", b"database_bytes", "disk_free_bytes", b"disk_free_bytes", "durable_index", b"durable_index", "encryption", b"encryption", "first_index", b"first_index", "header", b"header", "journal_bytes", b"journal_bytes", "last_index", b"last_index", "leader_id", b"leader_id", "members", b"members", "node_id", b"node_id", "retention", b"retention", "role", b"role", "state_digest", b"state_digest", "term", b"term", "uptime_s", b"uptime_s", "version", b"version", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_mode", b"access_mode", "agents", b"agents", "alarm_reasons", b"alarm_reasons", "alarms", b"alarms", "applied_index", b"applied_index", "clock_offset_ms", b"clock_offset_ms", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "commit_index", b"commit_index", "contexts", b"contexts", "database_bytes", b"database_bytes", "disk_free_bytes", b"disk_free_bytes", "durable_index", b"durable_index", "encryption", b"encryption", "first_index", b"first_index", "header", b"header", "journal_bytes", b"journal_bytes", "last_index", b"last_index", "leader_id", b"leader_id", "members", b"members", "node_id", b"node_id", "requires_encryption", b"requires_encryption", "retention", b"retention", "role", b"role", "state_digest", b"state_digest", "term", b"term", "uptime_s", b"uptime_s", "version", b"version", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

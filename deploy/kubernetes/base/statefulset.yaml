@@ -7,7 +7,7 @@ spec:
   serviceName: tallystick-nodes
   # No pod is ready before a majority runs.
   podManagementPolicy: Parallel
-  # Time for the other nodes to find a restarted pod, before an update stops the next one. DNS caches answers for 30 s.
+  # A margin beyond readiness, which waits until the other nodes reach a restarted pod. Kubernetes 1.33 ignores it.
   minReadySeconds: 35
   selector:
     matchLabels:

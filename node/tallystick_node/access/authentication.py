@@ -22,6 +22,12 @@ def _unix_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+class ExpiredError(Denied):
+    """A token is genuine, but has expired. `identity` is whose it was."""
+
+    identity: Identity | None = None
+
+
 class Authenticator:
     """Checks credentials against the active rules.
 
@@ -62,8 +68,8 @@ class Authenticator:
         try:
             return self._of_token(credentials.token, sha256)
         except Denied as error:  # a client that rotates tokens must know which one is meant
-            metadata = {**error.metadata, HASH_KEY: sha256[:HASH_CHARS]}
-            raise Denied(error.message, reason=error.reason, metadata=metadata) from None
+            error.metadata[HASH_KEY] = sha256[:HASH_CHARS]
+            raise
 
     async def catch_up(self, rules: Awaitable[object]) -> None:
         """Wait for the newest rules and keys before a refusal. If that fails, an unknown token may just be new."""
@@ -87,9 +93,10 @@ class Authenticator:
             raise behind("this node does not know the token, and cannot get the newest access rules")
         if stored is None or not hmac.compare_digest(stored.sha256, sha256):
             raise unauthenticated("unknown", "the token is not known: it was revoked, or is for another cluster")
+        identity = Identity(stored.name, f"token:{token_id}", (), stored.expires_unix_ms)
         if stored.expires_unix_ms is not None and stored.expires_unix_ms <= self._unix_ms():
-            raise unauthenticated("expired", "the token has expired; make a new one with `tallystick access token`")
-        return Identity(stored.name, f"token:{token_id}", (), stored.expires_unix_ms)
+            raise expired(identity, "the token has expired; make a new one with `tallystick access token`")
+        return identity
 
 
 def make_authenticator(config: NodeConfig, active: ActiveRules, unix_ms: Callable[[], int]) -> Authenticator:
@@ -108,6 +115,13 @@ def make_authenticator(config: NodeConfig, active: ActiveRules, unix_ms: Callabl
 def behind(message: str) -> Denied:
     """Return the error for a token that may be valid. The guard refuses it, and clients get `Unavailable`."""
     return Denied(message, reason=Reason.BEHIND, metadata={"why": "unknown"})
+
+
+def expired(identity: Identity, message: str) -> ExpiredError:
+    """Return the error for a token of this identity that has expired."""
+    error = ExpiredError(message, reason=Reason.UNAUTHENTICATED, metadata={"why": "expired"})
+    error.identity = identity
+    return error
 
 
 def unauthenticated(why: str, message: str) -> Denied:

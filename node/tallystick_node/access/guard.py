@@ -20,12 +20,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from tallystick.errors import Denied, TallystickError
+from tallystick.errors import Denied, TallystickError, Unavailable
 from tallystick_node.access import guard_limits
 from tallystick_node.access.active_rules import RECHECK, ActiveRules
 from tallystick_node.access.audit.lines import Details
 from tallystick_node.access.audit.log import OK, AuditedStream, AuditLog, refusal
-from tallystick_node.access.authentication import Authenticator, unauthenticated
+from tallystick_node.access.authentication import Authenticator, ExpiredError, unauthenticated
 from tallystick_node.access.identity import Credentials, Identity
 from tallystick_node.access.needs import Need, denied
 from tallystick_node.access.permissions import Permissions
@@ -53,7 +53,7 @@ class Requirement(NamedTuple):
             neither rules nor an audit log.
         is_always_enforced: also in the modes `off` and `log`. Before the first document, the needs apply only if the
             node has `access_admins`.
-        shows_alarms: it is served even if the audit log fails.
+        shows_alarms: it is served even if the audit log fails, or the node is behind.
     """
 
     needs: Callable[[Any], Sequence[Need]]
@@ -72,6 +72,8 @@ class Guard:
         catch_up: returns when this node has applied all acknowledged rules. It is awaited before a refusal, so that a
             new grant or token works at once on every node.
         has_tls: False changes the advice to callers without an identity.
+        behind: returns the error for all calls while this node cannot trust the rules that it has, else None.
+        has_leader: returns whether such a node may be about to catch up.
 
     Attributes:
         refusals: counts and logs them.
@@ -86,7 +88,11 @@ class Guard:
         unix_ms: Callable[[], int] = _unix_ms,
         catch_up: Callable[[float], Awaitable[object]] | None = None,
         has_tls: bool = True,
+        behind: Callable[[], Unavailable | None] = lambda: None,
+        has_leader: Callable[[], bool] = lambda: True,
     ) -> None:
+        self.has_leader: Final = has_leader
+        self.behind: Final = behind
         self.has_tls: Final = has_tls
         self.active: Final = active
         self.authenticator: Final = authenticator
@@ -119,7 +125,7 @@ class Principal:
     """The caller on a connection. Its identity is kept until it expires, or the rules or the keys for JWTs change.
 
     Attributes:
-        identity: as last found; None if it never had one.
+        identity: as last found, also if its token has expired; None if it never had one.
     """
 
     __slots__ = ("_credentials", "_keys", "_peer", "_permissions", "_position", "_source", "guard", "identity")
@@ -160,7 +166,11 @@ class Principal:
             and (identity.expires_unix_ms <= guard.unix_ms() or self._keys != guard.authenticator.keys_version)
         ):
             self._position, self._keys = -1, guard.authenticator.keys_version
-            identity = self.identity = guard.authenticator.identify(self._credentials)
+            try:
+                identity = self.identity = guard.authenticator.identify(self._credentials)
+            except ExpiredError as error:
+                self.identity = error.identity  # for the audit log; `_position` keeps it from being used
+                raise
             self._permissions = _NOBODY if identity is None else guard.active.policy.permissions(identity)
             self._position = guard.active.position
         return self._permissions
@@ -183,6 +193,8 @@ class Principal:
 
     def may(self, requirement: Requirement, request: Any) -> bool:
         """Return whether a call would be served now. Nothing is counted or logged."""
+        if self.guard.behind() is not None:
+            return False
         try:
             self.granted()
             return self.guard.active.rules.mode is not Mode.ENFORCE or self.refusal(requirement.needs(request)) is None
@@ -236,15 +248,20 @@ class Admission:
 
         Raises:
             Denied: it is refused, also by the newest rules that this node can get.
-            Unavailable: `AUDIT_FAILED`.
+            Unavailable: `AUDIT_FAILED`, or this node is too far behind (`Guard.behind`).
         """
         self._check_audit()
+        if self._behind() is not None:
+            if self._caller.guard.has_leader():  # else the client had better try another node at once
+                await self._caller.guard.catch_up()
+            self._check_not_behind()
         if (error := self._decide(None)) is not None:
             await self._refuse_unless_behind(error, None)
 
     def admit_now(self) -> None:
         """Check as `admit` does, by the rules that this node has."""
         self._check_audit()
+        self._check_not_behind()
         self._check()
 
     async def admit_more(self, needs: Sequence[Need]) -> None:
@@ -332,6 +349,15 @@ class Admission:
         audit = self._caller.guard.audit
         if audit is not None and not self._requirement.shows_alarms:
             audit.check()
+
+    def _behind(self) -> Unavailable | None:
+        return None if self._requirement.shows_alarms else self._caller.guard.behind()
+
+    def _check_not_behind(self) -> None:
+        if (error := self._behind()) is not None:
+            with contextlib.suppress(Denied):
+                self._caller.granted()  # finds the identity for the audit log
+            raise error
 
     def _check(self) -> None:
         if (error := self._decide(None)) is not None:

@@ -30,6 +30,9 @@ _ALGORITHMS: Final = {
     ("OKP", "Ed448"): "EdDSA",
 }
 ALGORITHMS: Final = frozenset(_ALGORITHMS.values())
+_NO_KEY: Final = f"it has no valid key for {', '.join(sorted(ALGORITHMS))}, so all JWTs are refused"
+_ACCEPT: Final = "application/jwk-set+json, application/json"
+"""The API server of Kubernetes has only the first type, and most issuers only the second."""
 _PUBLIC: Final = ("kty", "crv", "n", "e", "x", "y")
 
 
@@ -59,6 +62,11 @@ class IssuerKeys:
         self._asked_s = -math.inf
         self._wanted = asyncio.Event()
         self._is_read = asyncio.Event()
+
+    @property
+    def alarm(self) -> str:
+        """Why the keys are missing or may be outdated; empty if they are not, and before the first attempt."""
+        return self.problem or (_NO_KEY if self.version and not self.keys else "")
 
     def ask_again(self) -> bool:
         """Have the set read soon, unless that was asked for lately. Return whether a read is to come or running."""
@@ -107,8 +115,7 @@ class IssuerKeys:
             self.problem = problem
             return
         if data is self._data and not self.keys:
-            why = f"it has no valid key for {', '.join(sorted(ALGORITHMS))}, so all JWTs are refused"
-            log.warning("jwt_keys cannot be used", extra={"event": "jwt_keys_failed", "why": why})
+            log.warning("jwt_keys cannot be used", extra={"event": "jwt_keys_failed", "why": _NO_KEY})
         elif self.problem or data is self._data:
             log.info("read jwt_keys", extra={"event": "jwt_keys_read", "keys": len(self.keys)})
         self.problem = ""
@@ -177,7 +184,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 def _fetch(url: str) -> bytes:
     ends_s, data = time.monotonic() + limits.KEYS_FETCH_S, bytearray()
     opener = urllib.request.build_opener(_NoRedirects)
-    opener.addheaders = [("User-Agent", "tallystick"), ("Accept", "application/json")]  # some refuse Python's name
+    opener.addheaders = [("User-Agent", "tallystick"), ("Accept", _ACCEPT)]  # some refuse Python's name
     try:
         with opener.open(url, timeout=limits.KEYS_FETCH_S) as response:
             while len(data) <= limits.KEYS_BYTES and (part := response.read1(65536)):

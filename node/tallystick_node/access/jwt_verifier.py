@@ -15,7 +15,7 @@ import jwt
 from tallystick._rpc.call_limits import TOKEN_CHARS
 from tallystick.errors import Denied
 from tallystick_node.access import token_limits as limits
-from tallystick_node.access.authentication import behind, unauthenticated
+from tallystick_node.access.authentication import behind, expired, unauthenticated
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.jwt_keys import ALGORITHMS, IssuerKeys
 from tallystick_node.access.limits import IDENTITY_CHARS
@@ -49,7 +49,7 @@ class JwtVerifier:
             self._verified.clear()
         identity = self._verified.pop(sha256, None) or self._identity(self._claims(text))
         if (identity.expires_unix_ms or 0) <= self._unix_ms():
-            raise unauthenticated("expired", "the JWT has expired")
+            raise expired(identity, "the JWT has expired")
         self._verified[sha256] = identity
         if len(self._verified) > limits.JWTS_IN_MEMORY:
             self._verified.popitem(last=False)

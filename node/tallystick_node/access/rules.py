@@ -105,12 +105,29 @@ class Rules:
         """
         document = canonical_json(self.to_json())
         if len(document) > limits.DOCUMENT_BYTES:
-            raise Invalid(
-                f"the access document has {len(document)} bytes; the limit is {limits.DOCUMENT_BYTES}",
-                reason=Reason.TOO_LARGE,
-                metadata={"limit": str(limits.DOCUMENT_BYTES)},
-            )
+            raise _too_large(document)
         return document
+
+
+def check_size(document: bytes) -> None:
+    """Refuse a document that is too large in any form, without the work of parsing it.
+
+    White space and escapes don't count, since the limit is that of the stored form.
+
+    Raises:
+        Invalid: `TOO_LARGE`.
+    """
+    saved_bytes = sum(map(document.count, (b" ", b"\t", b"\r", b"\n", b"\\/"))) + 5 * document.count(b"\\u")
+    if len(document) - saved_bytes > limits.DOCUMENT_BYTES:
+        raise _too_large(document)
+
+
+def _too_large(document: bytes) -> Invalid:
+    return Invalid(
+        f"the access document has {len(document)} bytes; the limit is {limits.DOCUMENT_BYTES}",
+        reason=Reason.TOO_LARGE,
+        metadata={"limit": str(limits.DOCUMENT_BYTES)},
+    )
 
 
 def parse_rules(document: bytes) -> Rules:

@@ -14,6 +14,7 @@ from tallystick import AlreadyExists, MemberInfo, NoLeader, Unavailable
 from tallystick.errors import Reason
 from tallystick_node.cli.connection import Connection, completer, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
+from tallystick_node.cli.member_encryption import check_encryption
 from tallystick_node.cli.output import cell, console, table, write_json
 
 _COLUMNS: Final = ("node", "role", "votes", "clients", "peers", "lag", "connected")
@@ -93,6 +94,8 @@ def add(
 
     Start the node first, with `tallystick serve --join`. A learner receives the log and does not vote. With --wait it
     becomes a voter once it has caught up; otherwise `tallystick member promote` makes it one.
+
+    If other members are encrypted and this node is not, the command warns; with require_encryption it refuses.
     """
     asyncio.run(
         _add(connection, node_id, (client_endpoint, peer_endpoint), wait=wait, learner=learner, within_s=within_s)
@@ -103,6 +106,7 @@ async def _add(
     connection: Connection, node_id: str, endpoints: tuple[str, str], *, wait: bool, learner: bool, within_s: float
 ) -> None:
     async with connection.open() as client:
+        await check_encryption(connection, client, node_id, endpoints[0])
         members = await client.members.add(node_id, client_endpoint=endpoints[0], peer_endpoint=endpoints[1])
         if wait:
             report = progress_printer(node_id)
@@ -182,6 +186,8 @@ async def _replace(connection: Connection, node_id: str, *, yes: bool, learner: 
                 _show(connection, members)
                 return
             check_majority(members, node_id)
+        if endpoint := next((one.client_endpoint for one in members if one.node_id == node_id), ""):
+            await check_encryption(connection, client, node_id, endpoint)
         await client.members.replace(node_id)
         members = await wait_caught_up(
             client,

@@ -35,6 +35,10 @@ _ENCRYPTION = {
     "waits_for_restart": "not encrypted yet: all nodes are upgraded, restart",
     "waits_for_disk_space": "partly encrypted: free disk space for a copy of the largest file, then restart",
 }
+_NOT_ENFORCED = {
+    "log": "the access rules are not enforced (dry run): all calls are served. Run: tallystick access enable",
+    "off": "the access rules are not enforced (switched off): all calls are served. Run: tallystick access enable",
+}
 _ASK_S = 2.0
 _ELECTION_S = 1.5
 _SPLIT_ADVICE = (
@@ -176,8 +180,14 @@ def view(found: Sequence[EndpointStatus]) -> Group:
             Text("replicas differ: nodes with the same applied index have different digests", style="bold red")
         )
     if answers:
-        parts += [*_encryption(answers), _version(answers)]
+        parts += [*_access(answers), *_encryption(answers), _version(answers)]
     return Group(*parts)
+
+
+def _access(answers: Sequence[NodeStatus]) -> list[Text]:
+    """Return a line if the node that is furthest ahead has rules that it does not enforce."""
+    text = _NOT_ENFORCED.get(max(answers, key=lambda answer: answer.applied_index).access_mode)
+    return [] if text is None else [Text(text, style="yellow")]
 
 
 def _encryption(answers: Sequence[NodeStatus]) -> list[Text]:

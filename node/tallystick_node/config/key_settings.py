@@ -42,6 +42,8 @@ def check_encryption(config: NodeConfig) -> None:
         for name in ("encryption_old_key", "recovery_key"):
             if getattr(config, name) is not None:
                 raise ConfigError("encryption_key", f"is missing, but {name} is set; set both, or neither")
+        if config.require_encryption:
+            raise ConfigError("encryption_key", "is missing, but require_encryption is set; set it on this node too")
         return
     if config.recovery_key is None:
         raise ConfigError(

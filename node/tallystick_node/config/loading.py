@@ -50,6 +50,7 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
         members=_with_itself(values.required(settings.MEMBERS), advertised),
         join=_joins(values, node_id),
         auto_join=values.required(settings.AUTO_JOIN),
+        auto_join_listed_only=values.required(settings.AUTO_JOIN_LISTED_ONLY),
         contexts=values.required(settings.CONTEXTS),
         http_address=values.given(settings.HTTP_ADDRESS),
         health_address=values.given(settings.HEALTH_ADDRESS),
@@ -79,10 +80,12 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
         encryption_key=key,
         encryption_old_key=old_key,
         recovery_key=values.given(settings.RECOVERY_KEY),
+        require_encryption=values.required(settings.REQUIRE_ENCRYPTION),
         election_timeout_min_s=values.required(settings.ELECTION_TIMEOUT_MIN_S),
         election_timeout_max_s=values.required(settings.ELECTION_TIMEOUT_MAX_S),
         heartbeat_s=values.required(settings.HEARTBEAT_S),
         read_lease=values.required(settings.READ_LEASE),
+        local_reads_max_age_s=values.given(settings.LOCAL_READS_MAX_AGE_S),
         journal_segment_bytes=values.required(settings.JOURNAL_SEGMENT_BYTES),
         journal_kept_bytes=values.required(settings.JOURNAL_KEPT_BYTES),
         disk_reserve_bytes=values.required(settings.DISK_RESERVE_BYTES),
@@ -239,6 +242,8 @@ def _check(config: NodeConfig) -> None:
         raise ConfigError("election_timeout_max_s", "must be greater than election_timeout_min_s")
     if config.heartbeat_s * 2 > config.election_timeout_min_s:
         raise ConfigError("heartbeat_s", "must be at most half of election_timeout_min_s")
+    if config.local_reads_max_age_s is not None and config.local_reads_max_age_s < config.election_timeout_max_s:
+        raise ConfigError("local_reads_max_age_s", "must be at least election_timeout_max_s")
     if any(isinstance(archive.location, S3Location) for archive in config.archives) and find_spec("boto3") is None:
         raise ConfigError("archives", "s3:// needs boto3; install tallystick[s3], or use a folder")
     if config.tls is not None or config.insecure:

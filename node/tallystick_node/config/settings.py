@@ -97,6 +97,9 @@ JOIN = Setting("join", read_flag, _C.join,
 AUTO_JOIN = Setting("auto_join", read_flag, _C.auto_join,
                     "On an empty data folder, form a cluster only if all members are empty; otherwise join it and "
                     "become a voter without a command. Set it on all nodes.")
+AUTO_JOIN_LISTED_ONLY = Setting("auto_join_listed_only", read_flag, _C.auto_join_listed_only,
+                                "With auto_join, admit only nodes that are in `members` or are members already. Set "
+                                "it on all nodes.")
 HTTP_ADDRESS = Setting("http_address", read_address, None,
                        "Address to listen on for Yjs clients, metrics and health checks. Off by default.", "HOST:PORT")
 HEALTH_ADDRESS = Setting("health_address", read_address, None,
@@ -135,6 +138,9 @@ ENCRYPTION_OLD_KEY = Setting("encryption_old_key", read_key_location, None,
                              "Former master key, for the start that changes it.", "SOURCE")
 RECOVERY_KEY = Setting("recovery_key", read_key_path, None,
                        "PEM file of the public recovery key. Required with encryption_key.", "FILE")
+REQUIRE_ENCRYPTION = Setting("require_encryption", read_flag, _C.require_encryption,
+                             "Exchange no data with nodes that have no encryption_key. Set it on all nodes, once all "
+                             "are encrypted and upgraded.")
 ELECTION_TIMEOUT_MIN_S = Setting("election_timeout_min_s", seconds(0.05, 60), _C.election_timeout_min_s,
                                  "Minimum election timeout.", "SECONDS")
 ELECTION_TIMEOUT_MAX_S = Setting("election_timeout_max_s", seconds(0.1, 120), _C.election_timeout_max_s,
@@ -144,6 +150,9 @@ HEARTBEAT_S = Setting("heartbeat_s", seconds(0.01, 30), _C.heartbeat_s,
 READ_LEASE = Setting("read_lease", read_flag, _C.read_lease,
                      "As the leader, answer linearizable reads alone for 40 ms after a majority has answered. Turn it "
                      "off on all nodes if a machine can be frozen together with its clocks.")
+LOCAL_READS_MAX_AGE_S = Setting("local_reads_max_age_s", seconds(1, 366 * 86400), None,
+                                "Refuse local reads, and all other calls for data, after this long without a leader. "
+                                "Off by default.", "SECONDS")
 JOURNAL_SEGMENT_BYTES = Setting("journal_segment_bytes", integer(1 << 20, 1 << 30), _C.journal_segment_bytes,
                                 "Maximum size of a journal file.", "BYTES")
 JOURNAL_KEPT_BYTES = Setting("journal_kept_bytes", integer(1 << 20, 1 << 40), _C.journal_kept_bytes,
@@ -173,11 +182,12 @@ AnySetting = (Setting[str] | Setting[Path] | Setting[bool] | Setting[int] | Sett
 SETTINGS: Final[tuple[AnySetting, ...]] = (
     NODE_ID, CLUSTER_ID, DATA_FOLDER, CLIENT_ADDRESS, PEER_ADDRESS, ADVERTISE_CLIENT, ADVERTISE_PEER,
     CLIENT_FRAMES_ADDRESS, ADVERTISE_CLIENT_FRAMES, PEER_FRAMES_ADDRESS, ADVERTISE_PEER_FRAMES, MEMBERS, JOIN,
-    AUTO_JOIN, CONTEXTS, HTTP_ADDRESS, HEALTH_ADDRESS, WEB_ORIGINS,
+    AUTO_JOIN, AUTO_JOIN_LISTED_ONLY, CONTEXTS, HTTP_ADDRESS, HEALTH_ADDRESS, WEB_ORIGINS,
     TLS_CA, TLS_CERT, TLS_KEY, TLS_PEER_CA, TLS_PEER_CERT, TLS_PEER_KEY, INSECURE,
     ACCESS_ADMINS, TOKEN_ADDRESS, JWT_ISSUER, JWT_AUDIENCE, JWT_GROUPS_CLAIM, JWT_KEYS,
     AUDIT, AUDIT_FOLDER, AUDIT_KEPT_BYTES, HARDEN_PROCESS, ENCRYPTION_KEY, ENCRYPTION_OLD_KEY, RECOVERY_KEY,
-    ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, READ_LEASE, JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
+    REQUIRE_ENCRYPTION, ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, READ_LEASE, LOCAL_READS_MAX_AGE_S,
+    JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
     DISK_RESERVE_BYTES, WATCH_HISTORY_EVENTS, MAX_CONCURRENT_CALLS, PAYLOAD_GRACE_S,
     ARCHIVES, RETENTION_EVERY_S, LOG_LEVEL, LOG_FORMAT, OTLP_ENDPOINT,
 )

@@ -92,6 +92,7 @@ class NodeConfig:
     advertise_peer_frames: str | None = None
     join: bool = False
     auto_join: bool = False
+    auto_join_listed_only: bool = False
     contexts: bool = True
     http_address: str | None = None
     health_address: str | None = None
@@ -111,10 +112,12 @@ class NodeConfig:
     encryption_key: str | None = field(default=None, repr=False)
     encryption_old_key: str | None = field(default=None, repr=False)
     recovery_key: Path | None = None
+    require_encryption: bool = False
     election_timeout_min_s: float = 0.5
     election_timeout_max_s: float = 1.0
     heartbeat_s: float = 0.1
     read_lease: bool = True
+    local_reads_max_age_s: float | None = None
     journal_segment_bytes: int = 64 << 20
     journal_kept_bytes: int = 256 << 20
     disk_reserve_bytes: int = 64 << 20

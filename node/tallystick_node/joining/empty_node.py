@@ -25,7 +25,7 @@ from tallystick_node.host import Host
 from tallystick_node.joining.calls import ask_to_join, serve_join
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE, SERVER_OPTIONS, configured_credentials, listen
-from tallystick_node.peers.identity import LocalNode, PeerIdentity
+from tallystick_node.peers.identity import LocalNode, PeerEncryption, PeerIdentity
 from tallystick_node.peers.limits import FORM_AFTER_S, JOIN_RETRY_S
 from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.storage.identity import Identity
@@ -57,7 +57,13 @@ class EmptyNode:
     def __init__(self, config: NodeConfig, host: Host, identity: Identity) -> None:
         self._config = config
         self._host = host
-        self._local = LocalNode(config.cluster_id, config.node_id, identity.incarnation, identity.data_id)
+        self._local = LocalNode(
+            config.cluster_id,
+            config.node_id,
+            identity.incarnation,
+            identity.data_id,
+            encryption=PeerEncryption.of(config),
+        )
         self._credentials = configured_credentials(config.tls)
         self._admission = Admission(self._local, (), require_certificate=config.tls is not None)
         self._listed = {member.node_id: member.peer_endpoint for member in config.members}
@@ -111,11 +117,18 @@ class EmptyNode:
         if not with_data and self._caller_with_data:
             with_data = [self._caller_with_data]
         has_leader = any(reply.has_leader for reply in replies)
-        reason = (with_data, has_leader, failures)
+        is_unlisted = any(reply.is_unlisted for reply in replies)
+        reason = (with_data, has_leader, failures, is_unlisted)
         if reason == self._logged:
             return
         self._logged = reason
-        if with_data and not has_leader:
+        if is_unlisted:
+            log.error(
+                "the cluster has auto_join_listed_only, and this node is not in its `members`. Check node_id, or add "
+                "the node with `tallystick member add`",
+                extra={"event": "not_listed"},
+            )
+        elif with_data and not has_leader:
             log.error(
                 "this node is empty, and the nodes with data have no leader. Start the missing nodes; if a majority "
                 "has lost its data, run `tallystick restore` with a backup or the folder of a node with data",

@@ -7,10 +7,12 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable
+from typing import Final
 
 from tallystick.errors import TallystickError
 from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest, MemberChange
 from tallystick_node.config.parsers import read_endpoint, read_node_id
+from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Member
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
@@ -22,6 +24,8 @@ from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 
 log = logging.getLogger(__name__)
+
+_ID_CHARS: Final = 100
 
 
 class AutoJoin:
@@ -35,7 +39,12 @@ class AutoJoin:
         replicated: ReplicatedLog,
         logs: MemberLogs,
         clock: Callable[[], float],
+        config: NodeConfig,
     ) -> None:
+        self._config = config
+        self._listed = {each.node_id: each for each in config.members} if config.auto_join_listed_only else None
+        """The only nodes that may be added, or None if any may."""
+        self._refused_id = ""
         self._start = start
         self._replica = replica
         self._runner = runner
@@ -58,6 +67,7 @@ class AutoJoin:
         has_cluster = self._start.joins or replica.log_end[0] > 0
         is_founder = caller.data_id in self._start.founders and replica.members.is_voter(caller.node_id)
         self._logs.check(caller)  # records that its former folder is lost
+        is_unlisted = self._is_unlisted(caller.node_id)
         return JoinReply(
             node_id=replica.node_id,
             data_id=self._data_id,
@@ -65,8 +75,19 @@ class AutoJoin:
             has_leader=replica.has_leader,
             members=replica.members.to_proto() if has_cluster else None,
             is_founder=is_founder,
-            is_learner=not is_founder and await self._accept(caller.node_id, request),
+            is_learner=not (is_founder or is_unlisted) and await self._accept(caller.node_id, request),
+            is_unlisted=is_unlisted,
         )
+
+    def _is_unlisted(self, node_id: str) -> bool:
+        """Return whether a node must not join. One that an operator has added may come back."""
+        if self._listed is None or node_id in self._listed or self._replica.members.get(node_id) is not None:
+            return False
+        if node_id != self._refused_id:
+            self._refused_id = node_id
+            extra = {"event": "unlisted_node_refused", "peer_id": node_id[:_ID_CHARS]}
+            log.warning("refused a node that asks to join, since it is not in `members`", extra=extra)
+        return True
 
     async def _accept(self, node_id: str, request: JoinRequest) -> bool:
         """Make a node a learner if this one leads. Return whether that is committed."""
@@ -74,10 +95,9 @@ class AutoJoin:
             return False
         is_member = self._replica.members.get(node_id) is not None
         kind = MemberChange.KIND_REPLACE if is_member else MemberChange.KIND_ADD
+        at = (self._listed or {}).get(node_id, request)  # the data goes to the listed address, whoever asks
         try:
-            member = Member(
-                read_node_id(node_id), read_endpoint(request.client_endpoint), read_endpoint(request.peer_endpoint)
-            )
+            member = Member(read_node_id(node_id), read_endpoint(at.client_endpoint), read_endpoint(at.peer_endpoint))
             async with self._accepting:
                 await self._catch_up()  # a leader that has just lost its majority must not change its members
                 self._last_id, self._last_s = node_id, self._clock()
@@ -101,6 +121,12 @@ class AutoJoin:
 
     async def run(self) -> None:
         """Ask for promotion whenever this node is a learner that has caught up, until cancelled."""
+        if self._config.tls is None and self._listed is None:
+            log.warning(
+                "this node has auto_join without TLS, so any node that reaches peer_address can become a voter and "
+                "get all data. Set auto_join_listed_only, or use TLS",
+                extra={"event": "auto_join_open"},
+            )
         while True:
             await asyncio.sleep(JOIN_RETRY_S)
             me = self._replica.members.get(self._replica.node_id)

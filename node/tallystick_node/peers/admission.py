@@ -12,9 +12,11 @@ from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import (
     PEER_VERSION,
     LocalNode,
+    PeerEncryption,
     PeerIdentity,
     certificate_name,
     from_metadata,
+    not_encrypted,
     too_old,
 )
 from tallystick_node.peers.limits import REMOVED_KEPT
@@ -26,7 +28,10 @@ _SAN_KEY = "x509_subject_alternative_name"
 
 
 class Admission:
-    """Checks callers by version, cluster, node id, membership and certificate.
+    """Checks callers by version, cluster, node id, membership, certificate and encryption.
+
+    Attributes:
+        plain_members: members that had no master key at their last call, or were refused for that reason.
 
     Args:
         require_certificate: peers connect over TLS, and their certificates are checked.
@@ -47,6 +52,7 @@ class Admission:
         self._removed: dict[str, None] = {}  # oldest first
         self._require_certificate = require_certificate
         self.refused_callers: Final = RefusedCallers()
+        self.plain_members: Final[set[str]] = set()
 
     @property
     def has_tls(self) -> bool:
@@ -57,6 +63,7 @@ class Admission:
         """Set the members. Former ones are remembered as removed."""
         removed = self._member_ids.difference(member_ids)
         self._member_ids = frozenset(member_ids)
+        self.plain_members.intersection_update(member_ids)
         for node_id in self._member_ids:
             self._removed.pop(node_id, None)
         self._removed.update(dict.fromkeys(sorted(removed)))
@@ -96,7 +103,21 @@ class Admission:
             refused = self.check_member(caller.node_id)
         if refused is None and self._require_certificate:
             refused = _check_certificate(caller, context.auth_context())
-        return refused or caller
+        return refused or self._check_encryption(caller) or caller
+
+    def _check_encryption(self, caller: PeerIdentity) -> PeerRefusedError | None:
+        """Both sides check, since data also flows to the node that is called."""
+        local = self._local
+        is_refused = local.encryption.refuses(caller.encryption)
+        if caller.node_id in self._member_ids and (is_refused or caller.encryption is PeerEncryption.OFF):
+            self.plain_members.add(caller.node_id)
+        else:
+            self.plain_members.discard(caller.node_id)
+        if is_refused:
+            return PeerRefusedError(Refusal.NOT_ENCRYPTED, not_encrypted(caller.node_id, local.node_id))
+        if caller.encryption.refuses(local.encryption):
+            return PeerRefusedError(Refusal.NOT_ENCRYPTED, not_encrypted(local.node_id, caller.node_id))
+        return None
 
     def _check_identity(self, caller: PeerIdentity) -> PeerRefusedError | None:
         local = self._local

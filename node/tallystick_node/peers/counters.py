@@ -17,6 +17,7 @@ class Refusal(enum.StrEnum):
     UNKNOWN_NODE = "unknown_node"
     REMOVED = "removed"
     WRONG_CERTIFICATE = "wrong_certificate"
+    NOT_ENCRYPTED = "not_encrypted"
     OLD_INCARNATION = "old_incarnation"
     OTHER_DATA_FOLDER = "other_data_folder"
     LOST_DATA = "lost_data"

@@ -3,16 +3,19 @@
 - With TLS, a node's certificate must confirm the node id in its metadata.
 - `data_id` identifies a node's data folder, and `log_end` reveals an older copy of it: see `member_logs.py`. Nodes of
   version 1.0 send neither, and those of 1.1 may send no `log_end`.
+- `encryption` says whether a node has a master key, and whether it requires one of its peers. Older nodes send none.
 - Nodes of the same major peer version can communicate. A minor version only adds to it, and its additions are written
   to the log once all members read them (`consensus/version_upgrade.py`). From then on, older nodes are refused.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import NEWEST_VERSION
 
 PEER_VERSION: Final = f"1.{NEWEST_VERSION}"
@@ -24,12 +27,38 @@ _INCARNATION: Final = "tallystick-incarnation"
 _DATA_ID: Final = "tallystick-data-id"
 _PEER_VERSION: Final = "tallystick-peer-version"
 _LOG_END: Final = "tallystick-log-end"
+_ENCRYPTION: Final = "tallystick-encryption"
 _INCARNATION_MAX: Final = 2**64 - 1
 _DATA_ID_CHARS: Final = 64
 _MINOR_DIGITS: Final = 6
 
 LogEnd: TypeAlias = tuple[int, int]
 """Term and index of the last entry of a log. The log with the greater end has all committed entries of the other."""
+
+
+class PeerEncryption(enum.StrEnum):
+    """What a node says about the encryption of its data folder. `REQUIRED` includes `ON`."""
+
+    UNKNOWN = ""
+    OFF = "off"
+    ON = "on"
+    REQUIRED = "required"
+
+    @classmethod
+    def of(cls, config: NodeConfig) -> PeerEncryption:
+        """Return that of a node with these settings."""
+        if config.encryption_key is None:
+            return cls.OFF
+        return cls.REQUIRED if config.require_encryption else cls.ON
+
+    @classmethod
+    def parse(cls, text: str) -> PeerEncryption:
+        """Return what a peer has sent."""
+        return next((each for each in cls if each == text), cls.UNKNOWN)
+
+    def refuses(self, other: PeerEncryption) -> bool:
+        """Return whether a node with this encryption exchanges no data with the other one."""
+        return self is PeerEncryption.REQUIRED and other in (PeerEncryption.OFF, PeerEncryption.UNKNOWN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +76,7 @@ class LocalNode:
     incarnation: int
     data_id: str
     log_end: Callable[[], LogEnd] | None = field(default=None, compare=False)
+    encryption: PeerEncryption = PeerEncryption.OFF
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +89,7 @@ class PeerIdentity:
     version: str
     data_id: str = ""
     log_end: LogEnd | None = None
+    encryption: PeerEncryption = field(default=PeerEncryption.UNKNOWN, compare=False)
 
     @property
     def speaks_our_version(self) -> bool:
@@ -86,6 +117,7 @@ def to_metadata(local: LocalNode, *, with_log_end: bool = False) -> tuple[tuple[
         (_INCARNATION, str(local.incarnation)),
         (_DATA_ID, local.data_id),
         (_PEER_VERSION, PEER_VERSION),
+        (_ENCRYPTION, local.encryption.value),
         *log_end,
     )
 
@@ -108,7 +140,9 @@ def from_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> PeerIdentity:
     if _LOG_END in given:
         term, _, index = given[_LOG_END].partition(".")
         log_end = (_read_number(_LOG_END, term), _read_number(_LOG_END, index))
-    return PeerIdentity(given[_CLUSTER_ID], given[NODE_ID_KEY], incarnation, given[_PEER_VERSION], data_id, log_end)
+    encryption = PeerEncryption.parse(given.get(_ENCRYPTION, ""))
+    version = given[_PEER_VERSION]
+    return PeerIdentity(given[_CLUSTER_ID], given[NODE_ID_KEY], incarnation, version, data_id, log_end, encryption)
 
 
 def _read_number(key: str, digits: str) -> int:
@@ -122,6 +156,14 @@ def too_old(node_id: str, version: int, needed: int) -> str:
     return (
         f"Node {node_id} supports peer version 1.{version}, but this cluster uses 1.{needed}: "
         "install the version of tallystick that the other nodes use, and start it again."
+    )
+
+
+def not_encrypted(node_id: str, requiring_id: str) -> str:
+    """Return the message for a node that another one refuses because of `require_encryption`."""
+    return (
+        f"Node {requiring_id} has require_encryption, and node {node_id} has no master key or is too old to say so: "
+        f"start {node_id} with encryption_key and recovery_key, and with the version of the other nodes."
     )
 
 

@@ -33,7 +33,7 @@ from tallystick_node.peers.grpc_setup import (
     PeerCredentials,
     open_channel,
 )
-from tallystick_node.peers.identity import LocalNode, to_metadata, too_old
+from tallystick_node.peers.identity import LocalNode, PeerEncryption, not_encrypted, to_metadata, too_old
 from tallystick_node.peers.limits import HANDSHAKE_S
 from tallystick_node.peers.outgoing_tcp import OutgoingTCP, TCPDialler
 from tallystick_node.peers.refusals import describe, refusal_of
@@ -51,6 +51,7 @@ class PeerLink:
         is_removed: the peer's last answer was that this node is no longer a member.
         is_too_old: the peer reads only versions older than the cluster's, and gets no messages.
         refusal: reason for which the peer refused the last connection, or None.
+        has_failed: the last attempt to connect failed, or the last connection broke.
 
     Args:
         queue: queue for messages; None: one of the default size.
@@ -79,7 +80,7 @@ class PeerLink:
         self.peer_id: Final = peer_id
         self.endpoint: Final = endpoint
         self.counters: Final = counters or LinkCounters()
-        self.is_removed = False
+        self.is_removed = self.has_failed = False
         self.refusal: Refusal | None = None
         self._local = local
         self._credentials = credentials
@@ -178,6 +179,8 @@ class PeerLink:
         self._peer_version = status.version or FIRST_VERSION
         if self.is_too_old:
             return too_old(self.peer_id, self._peer_version, self._version())
+        if self._local.encryption.refuses(PeerEncryption.parse(status.encryption)):  # an older node accepts the link
+            return not_encrypted(self.peer_id, self._local.node_id)
         if self._on_status is not None:
             self._on_status(status)
         return status
@@ -248,7 +251,7 @@ class PeerLink:
 
     def _connect(self) -> None:
         self._connected = True
-        self.is_removed = False
+        self.is_removed = self.has_failed = False
         self.refusal = None
         self._last_failure = ""
         self.counters.connects += 1
@@ -271,7 +274,7 @@ class PeerLink:
 
     def _log_failure(self, why: str) -> None:
         """Log a failure, unless it is the same as the last one: a peer that is down is dialled every second."""
-        self.refusal = self._refusal
+        self.refusal, self.has_failed = self._refusal, True
         if self._refusal is Refusal.REMOVED:
             self.is_removed = True
         if self._refusal in (Refusal.REMOVED, Refusal.UNKNOWN_NODE) and self._on_removed is not None:

@@ -69,6 +69,15 @@ class PeerLinks:
         return frozenset(peer_id for peer_id, link in self._links.items() if link.is_connected)
 
     @property
+    def down(self) -> frozenset[str]:
+        """Peers that did not answer, or that refuse this node. One that was not dialled yet is not among them."""
+        return frozenset(
+            peer_id
+            for peer_id, link in self._links.items()
+            if link.has_failed and link.refusal is not Refusal.SUPERSEDED
+        )
+
+    @property
     def transports(self) -> dict[str, str]:
         """Transport for messages to each connected peer: "tcp" or "grpc"."""
         return {peer_id: link.transport for peer_id, link in self._links.items() if link.is_connected}

@@ -44,6 +44,7 @@ _ROWS: Final[Mapping[Refusal, tuple[grpc.StatusCode, Reason]]] = {
     Refusal.UNKNOWN_NODE: _DENIED,
     Refusal.REMOVED: _DENIED,
     Refusal.WRONG_CERTIFICATE: _DENIED,
+    Refusal.NOT_ENCRYPTED: _DENIED,
     Refusal.OLD_INCARNATION: _REFUSED,
     Refusal.OTHER_DATA_FOLDER: _REFUSED,
     Refusal.LOST_DATA: _REFUSED,

@@ -132,6 +132,7 @@ class PeerServicer:
             member_logs=self.processes.logs.to_proto(),
             frames_address=self.frames_port.address if self.frames_port is not None else "",
             frames_ticket=frames_ticket,
+            encryption=self._local.encryption,
         )
 
     def _admit(self, checked: PeerIdentity | PeerRefusedError) -> Stream | PeerRefusedError:

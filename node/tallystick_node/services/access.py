@@ -10,7 +10,7 @@ from tallystick.errors import Invalid
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.permissions import Policy
-from tallystick_node.access.rules import Mode, Rules, parse_rules
+from tallystick_node.access.rules import Mode, Rules, check_size, parse_rules
 from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent, AccessResult, SetAccess
 from tallystick_node.encoding.access import with_key
@@ -73,11 +73,12 @@ class AccessService:
         """Replace the document at the position `expected`, and return the position of the new one.
 
         Raises:
-            Invalid: the document is not valid, or would leave its sender without the right `admin`.
+            Invalid: the document is too large or not valid, or would leave its sender without the right `admin`.
             Conflict: `ACCESS_CONFLICT`, another document is the current one.
             Unavailable: `BEHIND`, a member has an older version; or as `ReplicatedLog.propose`.
             Undecided: it may have been replaced; retry with the same key.
         """
+        check_size(document)
         rules = parse_rules(document)
         self._check_stays_admin(sender, rules)
         actor = sender.name.encode(errors="replace")[: limits.ACTOR_BYTES].decode(errors="ignore")

@@ -34,6 +34,7 @@ DEFAULT_PAGE_ITEMS: Final = 100
 BARRIER_TIMEOUT_S: Final = 3.0
 """Maximum time that a linearizable read waits for a majority."""
 
+_RETRY_S: Final = 0.2
 _LAG_S: Final = 0.5
 """After this time without reaching a position, a node asks the leader whether it exists at all."""
 
@@ -72,6 +73,7 @@ class ReplicatedLog:
 
     Attributes:
         failures: numbers of proposals that ended without an outcome.
+        has_caught_up: a linearizable read was possible since the start, so the node had all acknowledged writes.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class ReplicatedLog:
         self._on_damage = on_damage
         self._barrier = ReadBarrier(lambda: runner.confirm_read(BARRIER_TIMEOUT_S))
         self.failures = Counter[Reason]()
+        self.has_caught_up = False
 
     @property
     def position(self) -> int:
@@ -158,9 +161,18 @@ class ReplicatedLog:
                         await self._barrier.wait()
                 except TimeoutError:
                     raise NoLeader("no majority answered this node in time") from None
+            self.has_caught_up = True
             _recheck()
         elif read_from.consistency is Consistency.SESSION:
             await self.reach(read_from.position, read_from.timeout_s)
+
+    async def wait_caught_up(self) -> None:
+        """Wait until this node has applied all that was committed when it first reached a leader."""
+        while not self.has_caught_up:
+            try:
+                await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, BARRIER_TIMEOUT_S))
+            except Unavailable:
+                await asyncio.sleep(_RETRY_S)
 
     async def recheck_newest(self, timeout_s: float) -> None:
         """Check a client's call against all acknowledged access rules, before work that is no command of the log.

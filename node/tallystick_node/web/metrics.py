@@ -117,6 +117,8 @@ class Metrics:
         yield GaugeMetricFamily("tallystick_is_leader", "1 if this node is the leader", value=int(is_leader))
         yield _gauges("alarm", "1 for each alarm of the node's status", "alarm", dict.fromkeys(report.alarms, 1))
         yield _gauges("encryption", "1 for the state of the data folder's encryption", "state", {report.encryption: 1})
+        modes = {report.access_mode or "none": 1}
+        yield _gauges("access_mode", "1 for the mode of the access rules; none: there are no rules", "mode", modes)
         ends_s = {setting: ms / 1000 for setting, ms in self._node.certificate_ends_ms.items()}
         yield _gauges("certificate_expiry_timestamp_seconds", "Time when a certificate expires", "setting", ends_s)
         yield from _of_cluster(report)

@@ -37,12 +37,15 @@ def key_set(*keys):
 
 @contextlib.contextmanager
 def serve_keys(certs):
-    """Yields a server with the certificate of node `a`. Set its `status` and `body`; it counts `requests`."""
+    """Yields a server with the certificate of node `a`. Set its `status`, `body` or `media_type`.
+
+    It counts `requests`.
+    """
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             server.requests += 1
-            self.send_response(server.status)
+            self.send_response(server.status if server.media_type in self.headers["Accept"] else 406)
             self.send_header("Location", server.url)
             self.end_headers()
             with contextlib.suppress(OSError):
@@ -57,6 +60,7 @@ def serve_keys(certs):
         server.socket = context.wrap_socket(server.socket, server_side=True)
         server.url = f"https://127.0.0.1:{server.server_port}/keys"
         server.status, server.body, server.requests = 200, key_set(), 0
+        server.media_type = "application/json"
         thread = threading.Thread(target=server.serve_forever, args=(0.05,))
         thread.start()
         try:

@@ -172,8 +172,20 @@ async def test_keys_of_a_server_that_is_not_trusted_are_not_used(tmp_path, monke
 @pytest.mark.asyncio
 async def test_a_set_without_a_usable_key_is_logged(file, caplog):
     file.write_text(json.dumps({"keys": [{**EC.jwk, "kty": "ec"}]}))
-    async with running(file):
+    async with running(file) as node:
         assert [record.event for record in caplog.records] == ["jwt_keys_failed"]
+        assert "no valid key" in node.keys.alarm
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("kind", ["application/json", "application/jwk-set+json"])
+async def test_keys_are_read_from_an_issuer_with_only_one_media_type(tmp_path, monkeypatch, kind):
+    monkeypatch.setenv("SSL_CERT_FILE", str(make_certs(tmp_path, node_ids=["a"]) / "ca.pem"))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with serve_keys(tmp_path) as issuer:
+        issuer.body, issuer.media_type = key_set(EC), kind
+        async with running(issuer.url) as node:
+            assert (len(node.keys.keys), node.keys.alarm) == (1, "")
 
 
 def test_a_static_token_expires_by_the_given_clock():

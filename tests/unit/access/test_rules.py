@@ -14,7 +14,7 @@ from tallystick import Invalid, quote
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.identity import Identity, certificate_name
 from tallystick_node.access.permissions import Kind, Policy
-from tallystick_node.access.rules import Mode, Right, Rules, Token, parse_rules
+from tallystick_node.access.rules import Mode, Right, Rules, Token, check_size, parse_rules
 
 CALLERS = [Identity("a"), Identity("ab"), Identity("oidc:*", "jwt", ("group:g",)), Identity("oidc:a/b", "jwt")]
 NAMES = ["a", "ab", "a/b", "b", "oidc:@2A", "oidc:x", "oidc:a/b", "oidc:a@2Fb/c"]
@@ -119,3 +119,9 @@ def test_the_rule_sets_of_the_docs_are_valid():
 @pytest.mark.parametrize(("blocked", "name"), [("zo\u00eb", "zoe\u0308"), ("zoe\u0308", "zo\u00eb")])
 def test_a_block_covers_both_ways_to_write_an_accent(blocked, name):
     assert Policy(parse(blocked=[blocked])).permissions(Identity(name)).is_blocked
+
+
+def test_white_space_and_escapes_do_not_count_for_the_size():
+    check_size(b'{"format": 1,' + b" \n" * 2**20 + b'"mode": "off", "blocked": ["' + b"\\u0041" * 2**18 + b'"]}')
+    with pytest.raises(Invalid, match="the limit is"):
+        check_size(b"[" * (2**20 + 1))

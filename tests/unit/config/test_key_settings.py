@@ -75,3 +75,8 @@ def test_new_keys_are_private_are_the_settings_that_are_printed_and_are_never_ov
     assert again.exit_code == 1
     assert {path.name: path.read_text() for path in folder.iterdir()} | {"master.key": files["master.key"]} == files
     assert not (folder / "master.key").exists()
+
+
+def test_a_node_that_requires_encryption_needs_a_key_itself():
+    with pytest.raises(ConfigError, match="encryption_key: is missing, but require_encryption is set"):
+        load({"node_id": "a", "data_folder": "data", "require_encryption": True}, {})

@@ -54,6 +54,7 @@ class JoinReply(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     IS_FOUNDER_FIELD_NUMBER: _builtins.int
     IS_LEARNER_FIELD_NUMBER: _builtins.int
+    IS_UNLISTED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     data_id: _builtins.str
     has_cluster: _builtins.bool
@@ -63,6 +64,8 @@ class JoinReply(_message.Message):
     """the cluster was formed with the caller's data folder: it starts as a voter"""
     is_learner: _builtins.bool
     """a committed entry has made the caller a learner"""
+    is_unlisted: _builtins.bool
+    """the answering node admits only listed members, and the caller is none"""
     @_builtins.property
     def members(self) -> _log_pb2.Members:
         """with has_cluster"""
@@ -77,10 +80,11 @@ class JoinReply(_message.Message):
         members: _log_pb2.Members | None = ...,
         is_founder: _builtins.bool = ...,
         is_learner: _builtins.bool = ...,
+        is_unlisted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["members", b"members"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_id", b"data_id", "has_cluster", b"has_cluster", "has_leader", b"has_leader", "is_founder", b"is_founder", "is_learner", b"is_learner", "members", b"members", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_id", b"data_id", "has_cluster", b"has_cluster", "has_leader", b"has_leader", "is_founder", b"is_founder", "is_learner", b"is_learner", "is_unlisted", b"is_unlisted", "members", b"members", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -119,6 +123,7 @@ class LinkStatus(_message.Message):
     MEMBER_LOGS_FIELD_NUMBER: _builtins.int
     FRAMES_ADDRESS_FIELD_NUMBER: _builtins.int
     FRAMES_TICKET_FIELD_NUMBER: _builtins.int
+    ENCRYPTION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     version: _builtins.int
     """the responder's minor peer version; 0 means 1 or older"""
@@ -128,6 +133,8 @@ class LinkStatus(_message.Message):
     answered by the frame "accepted"; each later one is a Frame. The connection and the stream close together.
     """
     frames_ticket: _builtins.bytes
+    encryption: _builtins.str
+    """As in the metadata: "off", "on", or "required" if the node also requires it of its peers. Older nodes send none."""
     @_builtins.property
     def members(self) -> _log_pb2.Members:
         """The responder's latest membership, from which a node that was offline learns its peers."""
@@ -148,10 +155,11 @@ class LinkStatus(_message.Message):
         member_logs: Global___MemberLogs | None = ...,
         frames_address: _builtins.str = ...,
         frames_ticket: _builtins.bytes = ...,
+        encryption: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decided_members", b"decided_members", "member_logs", b"member_logs", "members", b"members"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_members", b"decided_members", "frames_address", b"frames_address", "frames_ticket", b"frames_ticket", "member_logs", b"member_logs", "members", b"members", "node_id", b"node_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided_members", b"decided_members", "encryption", b"encryption", "frames_address", b"frames_address", "frames_ticket", b"frames_ticket", "member_logs", b"member_logs", "members", b"members", "node_id", b"node_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

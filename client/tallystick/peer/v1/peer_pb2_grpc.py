@@ -31,7 +31,7 @@ class PeerServiceStub(object):
     that the dialler can reach: see LinkStatus.
 
     Call metadata identifies the dialler: tallystick-cluster-id, tallystick-node-id, tallystick-incarnation,
-    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index).
+    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index), tallystick-encryption.
     """
 
     def __init__(self, channel):
@@ -73,7 +73,7 @@ class PeerServiceServicer(object):
     that the dialler can reach: see LinkStatus.
 
     Call metadata identifies the dialler: tallystick-cluster-id, tallystick-node-id, tallystick-incarnation,
-    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index).
+    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index), tallystick-encryption.
     """
 
     def Link(self, request_iterator, context):
@@ -153,7 +153,7 @@ class PeerService(object):
     that the dialler can reach: see LinkStatus.
 
     Call metadata identifies the dialler: tallystick-cluster-id, tallystick-node-id, tallystick-incarnation,
-    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index).
+    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index), tallystick-encryption.
     """
 
     @staticmethod

@@ -32,7 +32,7 @@ class PeerServiceStub:
     that the dialler can reach: see LinkStatus.
 
     Call metadata identifies the dialler: tallystick-cluster-id, tallystick-node-id, tallystick-incarnation,
-    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index).
+    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index), tallystick-encryption.
     """
 
     @_typing.overload
@@ -58,7 +58,7 @@ class PeerServiceAsyncStub(PeerServiceStub):
     that the dialler can reach: see LinkStatus.
 
     Call metadata identifies the dialler: tallystick-cluster-id, tallystick-node-id, tallystick-incarnation,
-    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index).
+    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index), tallystick-encryption.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -80,7 +80,7 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
     that the dialler can reach: see LinkStatus.
 
     Call metadata identifies the dialler: tallystick-cluster-id, tallystick-node-id, tallystick-incarnation,
-    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index).
+    tallystick-data-id, tallystick-peer-version, tallystick-log-end (term.index), tallystick-encryption.
     """
 
     @_abc_1.abstractmethod

@@ -1,0 +1,89 @@
+"""Decides whether a node is too far behind its cluster to serve clients from its own state.
+
+Local reads, session reads and watches follow the access rules and erasures that their node has applied. Two kinds of
+nodes may lack any of those:
+
+- A node with TLS that began with an empty state, and has not caught up yet. The file `catching-up` in its data folder
+  says so until the state that it has received is on disk, so a restart does not open it.
+- A node that has had no leader for `local_reads_max_age_s`. It may have been removed. The time before its start counts
+  as too long, since it does not know how long it was down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from typing import Final
+
+from tallystick.errors import NoLeader, Reason, Unavailable
+from tallystick_node.config.values import NodeConfig
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.host import Host
+from tallystick_node.services.applier import Outcomes
+from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.storage.files import write_whole
+from tallystick_node.storage.state.database import Database
+
+CATCHING_UP_NAME: Final = "catching-up"
+
+_LOOK_EVERY_S: Final = 0.5
+
+
+class ReadGate:
+    """Refuses the calls of clients while the node may not know the newest access rules and erasures."""
+
+    def __init__(
+        self, config: NodeConfig, host: Host, replica: Replica[Outcomes], log: ReplicatedLog, database: Database
+    ) -> None:
+        self._path = config.data_folder / CATCHING_UP_NAME
+        self._max_age_s = config.local_reads_max_age_s
+        self._host = host
+        self._replica = replica
+        self._log = log
+        self._database = database
+        self._is_new = config.tls is not None and self._find_or_write_mark()
+        self._contact_at_start_s = replica.kernel.last_leader_contact_s
+        self._contact_s = -math.inf
+
+    def _find_or_write_mark(self) -> bool:
+        """Return whether the node has never caught up, and record that before it receives anything."""
+        if CATCHING_UP_NAME in self._host.files.list_names(self._path.parent):
+            return True
+        if self._database.applied_index == 0:
+            write_whole(self._host.files, self._path, b"")
+        return self._database.applied_index == 0
+
+    def refusal(self) -> Unavailable | None:
+        """Return the error for a client's call, or None if the node may serve it."""
+        if self._is_new and not self._log.has_caught_up:
+            message = "this node is new, and does not know the access rules until it has caught up; use another node"
+            return Unavailable(message, reason=Reason.BEHIND)
+        if self._max_age_s is not None and self._without_leader_s() > self._max_age_s:
+            return NoLeader(
+                f"this node has had no leader for more than {self._max_age_s:g} s (local_reads_max_age_s), or since "
+                "its start, so its data may be outdated; use another node"
+            )
+        return None
+
+    def _without_leader_s(self) -> float:
+        """The newest contact is kept here, since Raft forgets it when a leader steps down."""
+        contact_s = self._replica.kernel.last_leader_contact_s
+        if contact_s != self._contact_at_start_s:
+            self._contact_s = max(self._contact_s, contact_s)
+        return self._host.consensus_clock() - self._contact_s
+
+    def look(self) -> None:
+        """Record whether the node has a leader. Call it regularly."""
+        self._without_leader_s()
+
+    async def run(self) -> None:
+        """On a new node: catch up, and remove the file once the state is on disk."""
+        if not self._is_new:
+            return
+        await self._log.wait_caught_up()
+        index = self._database.applied_index
+        while self._database.durable_index < index:  # noqa: ASYNC110 - a thread raises it
+            await asyncio.sleep(_LOOK_EVERY_S)
+        with contextlib.suppress(OSError):  # then the next start waits for a leader again
+            await asyncio.to_thread(self._host.files.remove, self._path)
