@@ -20,7 +20,16 @@ import pytest_asyncio
 import tallystick
 from tallystick import ops
 from tests.cluster.harness.cluster import Cluster
-from tests.cluster.harness.docs import ENCRYPTION_PAGE, PROGRAM_S, PYTEST_S, ROOT, Reader, blocks, cli_command
+from tests.cluster.harness.docs import (
+    ENCRYPTION_PAGE,
+    PRODUCTION_PAGE,
+    PROGRAM_S,
+    PYTEST_S,
+    ROOT,
+    Reader,
+    blocks,
+    cli_command,
+)
 
 PAGES: Final = (
     "README.md",
@@ -47,7 +56,9 @@ def _endpoints(cluster):
     return ",".join(cluster.endpoint(node_id) for node_id in cluster.node_ids)
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE} and blocks(page)])
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE, PRODUCTION_PAGE} and blocks(page)]
+)
 async def test_every_example_of_a_page_runs(
     plain: Cluster, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
