@@ -162,11 +162,14 @@ def prepare_encryption(config: NodeConfig, host: Host, keys: NodeKeys) -> Encryp
 
 
 def _may_encrypt(config: NodeConfig, host: Host) -> bool:
-    """Return whether a plain folder is empty, or all members can read the copies that it would send."""
+    """Return whether a plain folder is empty, or all members can read the copies that it would send.
+
+    A node in term 0 has received nothing yet, though its journal has the entry with which every log begins.
+    """
     if not any((config.data_folder / name).exists() for name in (JOURNAL_NAME, STATE_NAME)):
         return True
     with _open_parts(config, host, None) as (journal, database):
-        members, is_empty = _members(database), journal.last_index == 0
+        members, is_empty = _members(database), journal.last_index == 0 or journal.hard_state.term == 0
     if config.tls is None and len(members.all) > 1:
         raise tls_needed()
     return is_empty or members.version >= ENCRYPTION_VERSION or len(members.all or config.members) == 1

@@ -370,7 +370,7 @@ class StatusResponse(_message.Message):
     access_mode: _builtins.str
     """Mode of the access rules that this node has applied: "off", "log" or "enforce". Empty: there are none."""
     requires_encryption: _builtins.bool
-    """the node exchanges no data with nodes that have no master key"""
+    """the node exchanges no data with nodes that are not encrypted"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property

@@ -12,6 +12,7 @@ from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError, ExitCode
 
 _ASK_S: Final = 3.0
+_PLAIN: Final = ("off", "waits_for_upgrade", "waits_for_restart")
 _ADVICE: Final = "Restart it with encryption_key and recovery_key."
 
 
@@ -23,7 +24,7 @@ async def check_encryption(connection: Connection, client: tallystick.Client, no
     """
     ask_s = min(connection.timeout_s, _ASK_S)
     answers = [one.status for one in await client.statuses(timeout_s=ask_s) if one.status is not None]
-    encrypted = [answer for answer in answers if answer.node_id != node_id and answer.encryption != "off"]
+    encrypted = [answer for answer in answers if answer.node_id != node_id and answer.encryption not in _PLAIN]
     if not encrypted:
         return
     is_required = any(answer.requires_encryption for answer in encrypted)
@@ -32,9 +33,9 @@ async def check_encryption(connection: Connection, client: tallystick.Client, no
     state = state or await _encryption_at(connection, endpoint, ask_s)
     if state is None:
         _warn(f"{node_id} does not say whether it is encrypted, as other members are. Without a key it {effect}.")
-    elif state == "off" and is_required:
+    elif state in _PLAIN and is_required:
         raise CliError(f"{node_id} is not encrypted, and the cluster has require_encryption", ExitCode.REFUSED, _ADVICE)
-    elif state == "off":
+    elif state in _PLAIN:
         _warn(f"other members are encrypted, but {node_id} is not: it {effect}. {_ADVICE}")
 
 

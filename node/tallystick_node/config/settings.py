@@ -139,7 +139,7 @@ ENCRYPTION_OLD_KEY = Setting("encryption_old_key", read_key_location, None,
 RECOVERY_KEY = Setting("recovery_key", read_key_path, None,
                        "PEM file of the public recovery key. Required with encryption_key.", "FILE")
 REQUIRE_ENCRYPTION = Setting("require_encryption", read_flag, _C.require_encryption,
-                             "Exchange no data with nodes that have no encryption_key. Set it on all nodes, once all "
+                             "Exchange no data with nodes that are not encrypted. Set it on all nodes, once all "
                              "are encrypted and upgraded.")
 ELECTION_TIMEOUT_MIN_S = Setting("election_timeout_min_s", seconds(0.05, 60), _C.election_timeout_min_s,
                                  "Minimum election timeout.", "SECONDS")

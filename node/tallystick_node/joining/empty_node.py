@@ -57,12 +57,14 @@ class EmptyNode:
     def __init__(self, config: NodeConfig, host: Host, identity: Identity) -> None:
         self._config = config
         self._host = host
+        # With a key, an empty folder is encrypted at once.
+        encryption = PeerEncryption.of(config, is_encrypted=config.encryption_key is not None)
         self._local = LocalNode(
             config.cluster_id,
             config.node_id,
             identity.incarnation,
             identity.data_id,
-            encryption=PeerEncryption.of(config),
+            encryption=encryption,
         )
         self._credentials = configured_credentials(config.tls)
         self._admission = Admission(self._local, (), require_certificate=config.tls is not None)

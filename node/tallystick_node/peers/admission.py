@@ -31,7 +31,7 @@ class Admission:
     """Checks callers by version, cluster, node id, membership, certificate and encryption.
 
     Attributes:
-        plain_members: members that had no master key at their last call, or were refused for that reason.
+        plain_members: members that were not encrypted at their last call, or were refused for that reason.
 
     Args:
         require_certificate: peers connect over TLS, and their certificates are checked.

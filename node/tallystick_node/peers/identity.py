@@ -3,7 +3,7 @@
 - With TLS, a node's certificate must confirm the node id in its metadata.
 - `data_id` identifies a node's data folder, and `log_end` reveals an older copy of it: see `member_logs.py`. Nodes of
   version 1.0 send neither, and those of 1.1 may send no `log_end`.
-- `encryption` says whether a node has a master key, and whether it requires one of its peers. Older nodes send none.
+- `encryption` says whether a node is encrypted, and whether it requires that of its peers. Older nodes send none.
 - Nodes of the same major peer version can communicate. A minor version only adds to it, and its additions are written
   to the log once all members read them (`consensus/version_upgrade.py`). From then on, older nodes are refused.
 """
@@ -45,9 +45,9 @@ class PeerEncryption(enum.StrEnum):
     REQUIRED = "required"
 
     @classmethod
-    def of(cls, config: NodeConfig) -> PeerEncryption:
-        """Return that of a node with these settings."""
-        if config.encryption_key is None:
+    def of(cls, config: NodeConfig, *, is_encrypted: bool) -> PeerEncryption:
+        """Return that of a node. Its folder decides, not its key: with a key it may still wait to be converted."""
+        if not is_encrypted:
             return cls.OFF
         return cls.REQUIRED if config.require_encryption else cls.ON
 
@@ -162,7 +162,7 @@ def too_old(node_id: str, version: int, needed: int) -> str:
 def not_encrypted(node_id: str, requiring_id: str) -> str:
     """Return the message for a node that another one refuses because of `require_encryption`."""
     return (
-        f"Node {requiring_id} has require_encryption, and node {node_id} has no master key or is too old to say so: "
+        f"Node {requiring_id} has require_encryption, and node {node_id} is not encrypted or is too old to say so: "
         f"start {node_id} with encryption_key and recovery_key, and with the version of the other nodes."
     )
 

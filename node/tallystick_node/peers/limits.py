@@ -61,4 +61,4 @@ REFUSED_LOGGED: Final = 30
 """Refused callers that are logged in a minute; others are only counted."""
 
 PLAIN_MEMBER_S: Final = 3600.0
-"""Time after which an encrypted node raises the alarm `UNENCRYPTED` for a member that has no master key."""
+"""Time after which an encrypted node raises the alarm `UNENCRYPTED` for a member that is not encrypted."""

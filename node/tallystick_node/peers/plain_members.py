@@ -10,7 +10,7 @@ from tallystick_node.peers.identity import PeerEncryption
 from tallystick_node.peers.limits import PLAIN_MEMBER_S
 
 UNENCRYPTED: Final = "UNENCRYPTED"
-"""Alarm, followed by a colon and a node id: this node is encrypted, and that member has no master key."""
+"""Alarm, followed by a colon and a node id: this node is encrypted, and that member is not."""
 
 _log: Final = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ class PlainMembers:
 
     Args:
         own: the encryption of this node. If it requires that of others, there is no wait.
-        plain: returns the members without a master key.
+        plain: returns the members that are not encrypted.
     """
 
     def __init__(self, own: PeerEncryption, plain: Callable[[], Collection[str]], clock: Callable[[], float]) -> None:
@@ -48,4 +48,4 @@ class PlainMembers:
                 self.alarms[alarm] = why
                 if alarm not in before:
                     extra = {"event": "member_not_encrypted", "peer_id": node_id, "why": why}
-                    _log.error("this node is encrypted, but the member `peer_id` has no master key", extra=extra)
+                    _log.error("this node is encrypted, but the member `peer_id` is not", extra=extra)
