@@ -54,10 +54,11 @@ from tallystick_node.member_data import MemberData
 from tallystick_node.peers.certificates import Certificates
 from tallystick_node.peers.directory import PeerDirectory
 from tallystick_node.peers.grpc_setup import configured_credentials
-from tallystick_node.peers.identity import LocalNode
+from tallystick_node.peers.identity import LocalNode, PeerEncryption
 from tallystick_node.peers.incoming_tcp import FramesPort
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.links import PeerLinks
+from tallystick_node.peers.plain_members import PlainMembers
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.access import AccessService, report_missing_tls
@@ -72,6 +73,7 @@ from tallystick_node.services.logs import LogService
 from tallystick_node.services.merges import MergeService
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.payloads import PayloadService
+from tallystick_node.services.read_gate import ReadGate
 from tallystick_node.services.readiness import Readiness
 from tallystick_node.services.reads import ReadService
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
@@ -131,7 +133,13 @@ class NodeParts:
         self._build_links(on_removed)
         self._build_snapshots()
         self.auto_join = AutoJoin(
-            Start(config.join, founders), self.replica, self.runner, self._log, self.member_data.logs, host.clock
+            Start(config.join, founders),
+            self.replica,
+            self.runner,
+            self._log,
+            self.member_data.logs,
+            host.clock,
+            config,
         )
         self.clients = self._client_server()
         self.web = self._web_server() if config.http_address is not None else None
@@ -166,6 +174,7 @@ class NodeParts:
     def _build_guard(self) -> None:
         self.audit = open_audit(self._config)
         self.authenticator = make_authenticator(self._config, self.access, self.time.unix_ms)
+        self.read_gate = ReadGate(self._config, self._host, self.replica, self._log, self.database)
         self.guard = Guard(
             self.access,
             self.authenticator,
@@ -175,6 +184,8 @@ class NodeParts:
                 self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
             ),
             has_tls=self._config.tls is not None,
+            behind=self.read_gate.refusal,
+            has_leader=lambda: self.replica.has_leader,
         )
 
     def _publish(self, events: Sequence[Event], position: int) -> None:
@@ -227,7 +238,12 @@ class NodeParts:
         config, host, replica, identity = self._config, self._host, self.replica, self._data.identity
         self.certificates = Certificates(config.node_id, config.tls, host.unix_ms, lambda: len(replica.members.all) > 1)
         self._local = LocalNode(
-            config.cluster_id, config.node_id, identity.incarnation, identity.data_id, lambda: replica.log_end
+            config.cluster_id,
+            config.node_id,
+            identity.incarnation,
+            identity.data_id,
+            lambda: replica.log_end,
+            PeerEncryption.of(config, is_encrypted=self._data_key is not None),
         )
         self.member_data = MemberData(config.data_folder, host, self._local, replica, self._fail)
         self.credentials = configured_credentials(config.tls)
@@ -255,8 +271,10 @@ class NodeParts:
             host=host,
             version=lambda: replica.version,
         )
+        self.plain_members = PlainMembers(self._local.encryption, self.peers.admission.plain_members.copy, host.clock)
         self.status = self._node_status()
-        self.readiness = Readiness(self._log, self.status.is_serving)
+        unlinked = functools.partial(self.member_data.unlinked_voters, self.links, self.peers)
+        self.readiness = Readiness(self._log, self.status.is_serving, unlinked)
         self.directory = PeerDirectory(
             replica.members, self.links, self.peers, lambda: self.status.has_leader, also=self.contexts.exchange
         )
@@ -293,6 +311,7 @@ class NodeParts:
             functools.partial(self.member_data.lost, self.links, self.peers),
             self.guard,
             self._data.encryption_at,
+            lambda: self.plain_members.alarms,
         )
 
     def _build_snapshots(self) -> None:

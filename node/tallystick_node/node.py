@@ -137,6 +137,7 @@ class Node:
                     tasks.create_task(self._parts.member_data.run(self._parts.links), name="member data"),
                     tasks.create_task(self._until_fatal(), name="until fatal"),
                     tasks.create_task(self._parts.erased_files.run(), name="erased files"),
+                    tasks.create_task(self._parts.read_gate.run(), name="read gate"),
                 ]
                 if self._config.health_address is not None:
                     running.append(tasks.create_task(self._parts.readiness.run(), name="readiness"))
@@ -293,6 +294,8 @@ class Node:
             self._parts.replica.accepts_writes = free_bytes >= self._config.disk_reserve_bytes
             await self._parts.clients.set_serving(self._parts.status.is_serving())
             self._parts.certificates.log_new_alarms()
+            self._parts.plain_members.look()
+            self._parts.read_gate.look()
             self._parts.directory.look_at_removals(self._parts.replica.decided_members)
             await asyncio.sleep(_LOOK_EVERY_S)
 

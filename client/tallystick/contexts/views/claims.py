@@ -89,7 +89,7 @@ class ClaimInfo:
     Attributes:
         actor: actor that claimed the task.
         holder: id of the board that claimed it; a client has one for each board.
-        epoch: fencing token, which is the `seq` at which the task was claimed.
+        epoch: fencing token, which is the `seq` at which the task was claimed, plus the floor of a restored cluster.
         until_unix_ms: end of the claim, by its holder's clock.
     """
 
@@ -212,11 +212,20 @@ class Claims:
         log: agent whose state contains them.
         holder: a unique id of this board.
         background: finishes and releases claims whose callers were cancelled.
+        epoch_floor: returns the number above which new epochs must be, given the group of a revision.
     """
 
     def __init__(
-        self, log: ClaimsLog, clocks: Clocks, *, actor: str, holder: str, background: Background | None = None
+        self,
+        log: ClaimsLog,
+        clocks: Clocks,
+        *,
+        actor: str,
+        holder: str,
+        background: Background | None = None,
+        epoch_floor: Callable[[int], int] = lambda _group: 0,
     ) -> None:
+        self._epoch_floor = epoch_floor
         self.clocks = clocks
         self._background = background or Background()
         self._log = log
@@ -324,14 +333,14 @@ class Claims:
     async def _claim(self, task: str, ttl_s: float, timeout_s: float | None, attempt: Attempt) -> Claim:
         ends_at_s = 0.0
 
-        def step(seq: int, held: ClaimInfo | None) -> Operation | None:
+        def step(epoch: int, held: ClaimInfo | None) -> Operation | None:
             nonlocal ends_at_s
             if attempt.is_over:
                 return None
             if held is not None and not self._may_take(held):
                 _raise_claimed(held, repr(held.actor))
             ends_at_s = self.clocks.clock() + ttl_s
-            return self._entry(task, seq, self._end_of(ttl_s))
+            return self._entry(task, epoch, self._end_of(ttl_s))
 
         epoch = await self._step(task, "claim", step, timeout_s)
         return Claim(self, task, epoch or 0, ends_at_s)
@@ -343,11 +352,11 @@ class Claims:
         step: Callable[[int, ClaimInfo | None], Operation | None],
         timeout_s: float | None,
     ) -> int | None:
-        """Append the operation that `step` returns for the current claims. Return its `seq`, or None if it is None."""
+        """Append what `step` returns for the next epoch and the current claim. Return that epoch, or None for None."""
         for _ in range(ATTEMPTS):
             snapshot = await self._log.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
-            seq = snapshot.seq + 1
-            operation = step(seq, _info(snapshot.state, task))
+            epoch = self._epoch_floor(snapshot.revision.group) + snapshot.seq + 1
+            operation = step(epoch, _info(snapshot.state, task))
             if operation is None:
                 return None
             try:
@@ -356,7 +365,7 @@ class Claims:
                 )
             except Conflict:
                 continue  # another client changed the claims: read them again
-            return seq
+            return epoch
         raise Overloaded(
             f"other clients changed the claims {ATTEMPTS} times during this call; retry", metadata={"task": task}
         )
