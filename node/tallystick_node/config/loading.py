@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TypeVar
 
+from tallystick._extras import install_advice
 from tallystick_node.config import settings
 from tallystick_node.config.key_settings import check_encryption, key_variables
 from tallystick_node.config.parsers import OFF, read_endpoint, split_address
@@ -283,7 +284,7 @@ def _check_tokens(config: NodeConfig) -> None:
     if config.tls is None:
         raise ConfigError("jwt_issuer", "needs TLS, since tokens are secret; set tls_ca, tls_cert and tls_key")
     if find_spec("jwt") is None:
-        raise ConfigError("jwt_issuer", "needs PyJWT: run `pip install '.[jwt]'` in a clone of Tallystick")
+        raise ConfigError("jwt_issuer", f"needs PyJWT: {install_advice('jwt')}")
     keys = config.jwt_keys or ""
     if "://" in keys and not keys.lower().startswith("https://"):
         raise ConfigError("jwt_keys", "must be a file or an https URL: anyone who can change the keys can make tokens")
