@@ -62,7 +62,7 @@ from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
 from tallystick._sync_run import run_sync
 from tallystick.access import Access, AccessRules, Caller
-from tallystick.agents.agent import Agent, ResultT
+from tallystick.agents.agent import Agent
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.log_reader import DEFAULT_TAIL
 from tallystick.agents.timeline_values import Timeline
@@ -100,7 +100,7 @@ from tallystick.contexts.views.values import Value, ValueLike
 from tallystick.erasure import Erasure
 from tallystick.history.apply_merge import MergeResult
 from tallystick.history.diff import StateChange
-from tallystick.history.history import History, Point
+from tallystick.history.history import History, Point, ResultT
 from tallystick.history.merge import MergeResolver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease
 from tallystick.outbox.entries import Entry, ReconcileReport, Written
@@ -1184,6 +1184,7 @@ class SyncAgent:
         merge: bool = False,
         cause: str = "",
         expected_seq: int | None = None,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
         """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
@@ -1202,6 +1203,8 @@ class SyncAgent:
             cause: why the state changed, for the record.
             expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
                 changes of other writers are overwritten.
+            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
+                so that a repetition after `Undecided` does not overwrite what others have written since.
 
         Returns:
             The result of the append; None if the state was unchanged.
@@ -1212,7 +1215,14 @@ class SyncAgent:
                 `ops` or payloads for more.
         """
         return self._portal.run(
-            self._inner.save(state, merge=merge, cause=cause, expected_seq=expected_seq, timeout_s=timeout_s)
+            self._inner.save(
+                state,
+                merge=merge,
+                cause=cause,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
         )
 
     def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> SyncPause:
@@ -1241,6 +1251,7 @@ class SyncAgent:
         cause: str = "",
         wait_s: float = DEFAULT_WAIT_S,
         force: bool = False,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
         """Save a person's changes of the state in a `pause`, or under the lease that this object has.
@@ -1255,6 +1266,7 @@ class SyncAgent:
         Args:
             wait_s: how long to wait for the pause.
             force: write at once, whichever client holds the lease. That client may overwrite the changes.
+            idempotency_key: as for `save`.
 
         Returns:
             The result of the append; None if the state was unchanged.
@@ -1263,7 +1275,11 @@ class SyncAgent:
             Conflict: the agent has not paused in time, or other clients kept writing.
             Invalid: the state is not JSON, the difference is too large, or this object runs the agent in another task.
         """
-        return self._portal.run(self._inner.edit(state, cause=cause, wait_s=wait_s, force=force, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.edit(
+                state, cause=cause, wait_s=wait_s, force=force, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
 
     @property
     def epoch(self) -> int:
@@ -1884,6 +1900,9 @@ class SyncHistory:
     """The history of one agent: differences, reverts, merges, undo and redo. Created by `Agent.history`.
 
     Nothing is removed from the log: an undo or revert appends an inverse mutation, which can itself be undone.
+
+    After `Undecided`, repeat a call with the same `idempotency_key`, or with the one in the error's `metadata`. If the
+    first attempt was applied, the repetition changes nothing and returns its result, with `appended.replayed` set.
     """
 
     def __init__(self, portal: Portal, inner: History) -> None:
@@ -1911,6 +1930,7 @@ class SyncHistory:
         last: int | None = None,
         resolve: MergeResolver | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult:
         """Undo one mutation, or those from `seq` to `last`, and keep the later changes.
@@ -1927,7 +1947,11 @@ class SyncHistory:
             Invalid: `seq` is below 1 or above `last`, or the difference is larger than an append may be.
             Conflict: other writers kept appending meanwhile.
         """
-        return self._portal.run(self._inner.revert(seq, last=last, resolve=resolve, cause=cause, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.revert(
+                seq, last=last, resolve=resolve, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
 
     def undo(
         self,
@@ -1935,6 +1959,7 @@ class SyncHistory:
         actor: str | None = None,
         resolve: MergeResolver | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult | None:
         """Undo the newest change of the state that is not undone yet, by appending the inverse mutation.
@@ -1953,7 +1978,11 @@ class SyncHistory:
 
         Raises: as `revert`.
         """
-        return self._portal.run(self._inner.undo(actor=actor, resolve=resolve, cause=cause, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.undo(
+                actor=actor, resolve=resolve, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
 
     def redo(
         self,
@@ -1961,6 +1990,7 @@ class SyncHistory:
         actor: str | None = None,
         resolve: MergeResolver | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult | None:
         """Reverse the newest undo. After any other change of the state, there is nothing to redo.
@@ -1974,7 +2004,11 @@ class SyncHistory:
 
         Raises: as `revert`.
         """
-        return self._portal.run(self._inner.redo(actor=actor, resolve=resolve, cause=cause, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.redo(
+                actor=actor, resolve=resolve, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
 
     def merge(
         self,
@@ -1983,6 +2017,7 @@ class SyncHistory:
         resolve: MergeResolver | None = None,
         preview: bool = False,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult:
         """Merge another branch into this log, by a three-way merge.
@@ -2008,7 +2043,14 @@ class SyncHistory:
             Conflict: other writers kept appending meanwhile.
         """
         return self._portal.run(
-            self._inner.merge(branch, resolve=resolve, preview=preview, cause=cause, timeout_s=timeout_s)
+            self._inner.merge(
+                branch,
+                resolve=resolve,
+                preview=preview,
+                cause=cause,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
         )
 
     def drift(self, state: JSONLike, *, at: Point = None, timeout_s: float | None = None) -> list[StateChange]:
@@ -3106,7 +3148,12 @@ class SyncTeam:
         return self._portal.run(self._inner.rehydrate(name, consistency=consistency, timeout_s=timeout_s))
 
     def roll_back(
-        self, name: str, *, epochs: Mapping[str, int] | None = None, timeout_s: float | None = None
+        self,
+        name: str,
+        *,
+        epochs: Mapping[str, int] | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
     ) -> Transacted | None:
         """Restore the states of all agents of a checkpoint, in one transaction: all or none.
 
@@ -3115,6 +3162,8 @@ class SyncTeam:
 
         Args:
             epochs: epochs of the leases that this client holds for the agents, by name.
+            idempotency_key: if a rollback to this checkpoint with this key was applied, return its result and change
+                nothing. After `Undecided`, the error's `metadata` has the key too.
             timeout_s: limits the fetch of each page, and the transaction.
 
         Returns:
@@ -3127,7 +3176,9 @@ class SyncTeam:
             StaleOwner: an agent has a lease, and its epoch was not given.
             Invalid: `TOO_LARGE`, the states do not fit into one transaction: `fork` the team instead.
         """
-        return self._portal.run(self._inner.roll_back(name, epochs=epochs, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.roll_back(name, epochs=epochs, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
 
     def fork(
         self, name: str, branch: str, *, idempotency_key: str | None = None, timeout_s: float | None = None
@@ -3404,10 +3455,11 @@ class SyncContext:
     """A shared document with a live local replica. Created by `Client.context`; used as `with`.
 
     Edits change the local replica at once and never wait; they are sent in the background. `flush` waits until they are
-    stored. The end of the block waits until one node has them.
+    stored. The end of the block waits until one node has them, and until a majority has them if one is in reach.
 
     Raises, at the end of the block:
-        Unavailable: edits are lost, since no node received them in time, and there is no local store.
+        Unavailable: edits are lost, since no node received them in time, and there is no local store. If they were
+            sent, so that a node may have stored them, the error is also `Undecided`.
         Refused: an edit was refused since the last flush, and there is no `on_refused` callback.
 
     Example:
@@ -3454,7 +3506,7 @@ class SyncContext:
 
     @property
     def writer(self) -> int:
-        """Writer id of this replica, its Yjs client id. No other replica uses it.
+        """Writer id of this replica, its Yjs client id. No other open replica uses it.
 
         Raises:
             Unavailable: there is no id yet, and no node is reachable to assign one.
@@ -3577,7 +3629,9 @@ class SyncContext:
         """Iterate over all changes from now on, in order. `Lagged` replaces changes that were not read in time.
 
         Raises:
-            TallystickError: the error that closed the context.
+            NotFound: the context was deleted.
+            Denied: the right to read it was revoked.
+            TallystickError: another error that closed the context; `Unavailable` if it or its client was closed.
         """
         return SyncIterator(self._portal, self._portal.call(lambda: self._inner.changes()))
 
@@ -4095,7 +4149,11 @@ class SyncTextView:
         self._portal.call(lambda: self._inner.replace(start, stop, text))
 
     def set(self, text: str) -> None:
-        """Change the content to this text by small edits, so that concurrent edits of unchanged parts are kept."""
+        """Change the content to this text by replacing the words that differ, so that concurrent edits are kept.
+
+        If two replicas change the same word, the text has both new words side by side, and `Context.overlaps` reports
+        that. In scripts without spaces, such as Chinese, single characters are replaced.
+        """
         self._portal.call(lambda: self._inner.set(text))
 
     def anchor(self, index: int) -> SyncTextAnchor:

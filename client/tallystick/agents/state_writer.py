@@ -67,6 +67,7 @@ class StateWriter(LogWriter):
         merge: bool = False,
         cause: str = "",
         expected_seq: int | None = None,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
         """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
@@ -85,6 +86,8 @@ class StateWriter(LogWriter):
             cause: why the state changed, for the record.
             expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
                 changes of other writers are overwritten.
+            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
+                so that a repetition after `Undecided` does not overwrite what others have written since.
 
         Returns:
             The result of the append; None if the state was unchanged.
@@ -102,6 +105,7 @@ class StateWriter(LogWriter):
                 merge_base=decode(seen) if merge else None,
                 cause=cause,
                 expected_seq=expected_seq,
+                key=idempotency_key,
                 timeout_s=timeout_s,
             )
         except BaseException:
@@ -136,6 +140,7 @@ class StateWriter(LogWriter):
         cause: str = "",
         wait_s: float = DEFAULT_WAIT_S,
         force: bool = False,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
         """Save a person's changes of the state in a `pause`, or under the lease that this object has.
@@ -150,6 +155,7 @@ class StateWriter(LogWriter):
         Args:
             wait_s: how long to wait for the pause.
             force: write at once, whichever client holds the lease. That client may overwrite the changes.
+            idempotency_key: as for `save`.
 
         Returns:
             The result of the append; None if the state was unchanged.
@@ -163,7 +169,9 @@ class StateWriter(LogWriter):
 
         async def save(editor: StateWriter) -> Appended | None:
             editor._seen_state = self._seen_state
-            done = await editor.save(state, merge=True, cause=cause, timeout_s=timeout_s)
+            done = await editor.save(
+                state, merge=True, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
             self._seen_state = editor._seen_state
             return done
 

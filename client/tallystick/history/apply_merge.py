@@ -17,6 +17,7 @@ from tallystick.errors import Conflict, Reason
 from tallystick.history.combine import Combined, Combiner, Source, state_at
 from tallystick.history.diff import StateChange, diff
 from tallystick.history.diff_operations import mutations, noop_operation, operations
+from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import MergeConflict, MergeResolver, Resolving, Side
 from tallystick.history.merge_base import without_unknown
 
@@ -63,7 +64,7 @@ class MergeWriter:
         self._timeout_s = timeout_s
         self._combiner: tuple[Source, Combiner] | None = None
 
-    async def apply(self, cause: str, reverts: int = 0, *, preview: bool) -> MergeResult:
+    async def apply(self, cause: str, reverts: int = 0, *, preview: bool, write: KeyedWrite) -> MergeResult:
         """Append the change, unless there are conflicts or this is a preview.
 
         Raises:
@@ -82,7 +83,9 @@ class MergeWriter:
             if conflicts or preview or not wanted:
                 return MergeResult(None, changes, conflicts)
             try:
-                done = await self._agent.append_many(wanted, expected_seq=head.seq, timeout_s=self._timeout_s)
+                done = await self._agent.append_many(
+                    write.marked(wanted), expected_seq=head.seq, idempotency_key=write.key, timeout_s=self._timeout_s
+                )
             except Conflict as error:
                 if error.reason is not Reason.SEQ_CONFLICT:
                     raise

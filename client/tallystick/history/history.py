@@ -6,17 +6,19 @@ it computes the change again. The nodes only know what was merged.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias, TypeVar
 
-from tallystick._model.json import JSONLike, decode, encode
+from tallystick._model.json import JSONLike, check_text, decode, encode
 from tallystick._model.log import DecidedMutation, SeqRange, Snapshot
-from tallystick.errors import Compacted, Invalid
+from tallystick.errors import Compacted, Invalid, Refused
 from tallystick.history.apply_merge import MergeResult, MergeWriter
 from tallystick.history.combine import Source, state_at
 from tallystick.history.diff import StateChange, diff, digest
+from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import MergeResolver
 from tallystick.history.merge_base import BranchSource
 from tallystick.history.undo_stack import UndoStack, from_a_boundary, stacks, stacks_of_actor
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 Point: TypeAlias = "int | str | datetime | None"
 """A point of a log: a seq, the name of a checkpoint, a time, or None for the head."""
+
+ResultT = TypeVar("ResultT", bound="MergeResult | None")
 
 UNDO_WINDOW: Final = 1000
 """Number of mutations that are first searched for a change to undo."""
@@ -39,6 +43,9 @@ class History:
     """The history of one agent: differences, reverts, merges, undo and redo. Created by `Agent.history`.
 
     Nothing is removed from the log: an undo or revert appends an inverse mutation, which can itself be undone.
+
+    After `Undecided`, repeat a call with the same `idempotency_key`, or with the one in the error's `metadata`. If the
+    first attempt was applied, the repetition changes nothing and returns its result, with `appended.replayed` set.
     """
 
     def __init__(self, agent: Agent, branches: Branches, redact: Callable[[bytes], bytes] = bytes) -> None:
@@ -69,6 +76,7 @@ class History:
         last: int | None = None,
         resolve: MergeResolver | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult:
         """Undo one mutation, or those from `seq` to `last`, and keep the later changes.
@@ -88,27 +96,8 @@ class History:
         last = seq if last is None else last
         if not 1 <= seq <= last:
             raise Invalid(f"not a range of mutations: {seq} to {last}", metadata={"field": "seq"})
-        after = await state_at(self._agent, last, timeout_s)
-        before = await state_at(self._agent, seq - 1, timeout_s)
-        source = Source(
-            base=after.state,
-            theirs=before.state,
-            log=self._agent,
-            last=last,
-            starts=(seq - 1,),
-            base_seq=seq - 1,
-            merged_seq=last,
-            since=last,
-            items_since=last,
-            takes_back=SeqRange(seq, last),
-        )
-
-        async def find_source(head: Snapshot) -> Source:
-            await self._agent.check_versions(head, after, before, timeout_s=timeout_s)
-            return source
-
-        writer = MergeWriter(self._agent, find_source, resolve, timeout_s)
-        return await writer.apply(cause or f"revert:{seq}", seq, preview=False)
+        step = partial(self._revert, seq, last, resolve, cause or f"revert:{seq}", timeout_s)
+        return await self._once(step, idempotency_key, ("revert", seq, last), timeout_s)
 
     async def undo(
         self,
@@ -116,6 +105,7 @@ class History:
         actor: str | None = None,
         resolve: MergeResolver | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult | None:
         """Undo the newest change of the state that is not undone yet, by appending the inverse mutation.
@@ -134,12 +124,7 @@ class History:
 
         Raises: as `revert`.
         """
-        found = (await self._stacks(actor, timeout_s)).undo
-        if not found:
-            return None
-        return await self.revert(
-            found[-1].first, last=found[-1].last, resolve=resolve, cause=cause or "undo", timeout_s=timeout_s
-        )
+        return await self._step("undo", actor, resolve, cause, idempotency_key, timeout_s)
 
     async def redo(
         self,
@@ -147,6 +132,7 @@ class History:
         actor: str | None = None,
         resolve: MergeResolver | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult | None:
         """Reverse the newest undo. After any other change of the state, there is nothing to redo.
@@ -160,12 +146,7 @@ class History:
 
         Raises: as `revert`.
         """
-        found = (await self._stacks(actor, timeout_s)).redo
-        if not found:
-            return None
-        return await self.revert(
-            found[-1].first, last=found[-1].last, resolve=resolve, cause=cause or "redo", timeout_s=timeout_s
-        )
+        return await self._step("redo", actor, resolve, cause, idempotency_key, timeout_s)
 
     async def merge(
         self,
@@ -174,6 +155,7 @@ class History:
         resolve: MergeResolver | None = None,
         preview: bool = False,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> MergeResult:
         """Merge another branch into this log, by a three-way merge.
@@ -198,10 +180,15 @@ class History:
             Invalid: the difference is larger than an append may be.
             Conflict: other writers kept appending meanwhile.
         """
-        theirs = await state_at(self._agent.on_branch(branch), None, timeout_s)
-        source = BranchSource(self._agent, self._branches, branch, theirs, timeout_s)
-        writer = MergeWriter(self._agent, source.find, resolve, timeout_s)
-        return await writer.apply(cause or f"merge:{branch}", preview=preview)
+
+        async def merge(write: KeyedWrite) -> MergeResult:
+            theirs = await state_at(self._agent.on_branch(branch), None, timeout_s)
+            source = BranchSource(self._agent, self._branches, branch, theirs, timeout_s)
+            writer = MergeWriter(self._agent, source.find, resolve, timeout_s)
+            return await writer.apply(cause or f"merge:{branch}", preview=preview, write=write)
+
+        check_text(branch=branch)
+        return await self._once(merge, None if preview else idempotency_key, ("merge", branch), timeout_s)
 
     async def drift(self, state: JSONLike, *, at: Point = None, timeout_s: float | None = None) -> list[StateChange]:
         """Return the differences between a state in memory and the stored one; an empty list if they are equal.
@@ -221,6 +208,78 @@ class History:
         if kept.digest == digest(held):
             return []
         return diff((await state_at(self._agent, kept.seq, timeout_s)).state, held)
+
+    async def _step(
+        self,
+        way: Literal["undo", "redo"],
+        actor: str | None,
+        resolve: MergeResolver | None,
+        cause: str,
+        key: str | None,
+        timeout_s: float | None,
+    ) -> MergeResult | None:
+        async def step(write: KeyedWrite) -> MergeResult | None:
+            stack = await self._stacks(actor, timeout_s)
+            found = stack.undo if way == "undo" else stack.redo
+            if not found:
+                return None
+            return await self._revert(found[-1].first, found[-1].last, resolve, cause or way, timeout_s, write)
+
+        return await self._once(step, key, (way, actor), timeout_s)
+
+    async def _revert(
+        self, seq: int, last: int, resolve: MergeResolver | None, cause: str, timeout_s: float | None, write: KeyedWrite
+    ) -> MergeResult:
+        after = await state_at(self._agent, last, timeout_s)
+        before = await state_at(self._agent, seq - 1, timeout_s)
+        source = Source(
+            base=after.state,
+            theirs=before.state,
+            log=self._agent,
+            last=last,
+            starts=(seq - 1,),
+            base_seq=seq - 1,
+            merged_seq=last,
+            since=last,
+            items_since=last,
+            takes_back=SeqRange(seq, last),
+        )
+
+        async def find_source(head: Snapshot) -> Source:
+            await self._agent.check_versions(head, after, before, timeout_s=timeout_s)
+            return source
+
+        writer = MergeWriter(self._agent, find_source, resolve, timeout_s)
+        return await writer.apply(cause, seq, preview=False, write=write)
+
+    async def _once(
+        self,
+        change: Callable[[KeyedWrite], Awaitable[ResultT]],
+        key: str | None,
+        request: tuple[JSONLike, ...],
+        timeout_s: float | None,
+    ) -> ResultT | MergeResult:
+        """Make a change, unless a call with this key and these arguments has made it."""
+        write = KeyedWrite.of(self._agent._calls.key(key), *request)  # noqa: SLF001 - the client's source of keys
+        if not key:
+            return await change(write)
+        earlier = await write.find(self._agent, timeout_s)
+        if earlier is None:  # it may still be on its way, so look again unless this attempt appends
+            try:
+                result = await change(write)
+            except Refused as error:
+                if (earlier := await write.find(self._agent, timeout_s, error)) is None:
+                    raise
+            else:
+                if (result is not None and result.appended) or not (
+                    earlier := await write.find(self._agent, timeout_s)
+                ):
+                    return result
+        changes: list[StateChange] = []
+        with suppress(Compacted):
+            before = await state_at(self._agent, earlier.first_seq - 1, timeout_s)
+            changes = diff(before.state, (await state_at(self._agent, earlier.seq, timeout_s)).state)
+        return MergeResult(earlier, tuple(changes), ())
 
     async def _stacks(self, actor: str | None, timeout_s: float | None) -> UndoStack:
         head = (await self._agent.read(timeout_s=timeout_s)).seq

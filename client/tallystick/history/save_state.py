@@ -3,23 +3,26 @@
 - The differences are computed from a known state, and refused if the log has moved since. Then they are computed again,
   so the state is the wanted one when the append is committed, whatever was written meanwhile.
 - The state saved last is kept in memory, so the next save reads nothing.
-- A save needs no idempotency key: repeated after a lost answer, it finds no differences.
+- A save that is repeated after a lost answer finds no differences, unless others have written since. An idempotency key
+  keeps it from overwriting their changes then.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tallystick import ops
-from tallystick._model.json import JSON, decode, encode, split_pointer
+from tallystick._model.json import JSON, check_text, decode, encode, split_pointer
 from tallystick._model.log import Appended, Consistency, Operation
-from tallystick.errors import Conflict, NotFound, Reason
+from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick.history.apply_merge import ATTEMPTS
 from tallystick.history.diff import diff, digest
 from tallystick.history.diff_operations import cost_bytes, mutations, operations
+from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import merge
 
 if TYPE_CHECKING:
@@ -62,9 +65,30 @@ class StateSaver:
         merge_base: JSON = None,
         cause: str,
         expected_seq: int | None,
+        key: str | None = None,
         timeout_s: float | None,
     ) -> Appended | None:
         """Save a state, given as JSON text, or only its differences from `merge_base`; see `Agent.save`."""
+        if not key:
+            return await self._save(text, merge_base, cause, expected_seq, None, timeout_s)
+        check_text(idempotency_key=key)
+        write = KeyedWrite.of(key, "save", hashlib.sha256(text).hexdigest())
+        try:
+            done = await self._save(text, merge_base, cause, expected_seq, write, timeout_s)
+        except Refused as error:
+            if (done := await write.find(self._agent, timeout_s, error)) is None:
+                raise
+        return done or await write.find(self._agent, timeout_s)
+
+    async def _save(
+        self,
+        text: bytes,
+        merge_base: JSON,
+        cause: str,
+        expected_seq: int | None,
+        write: KeyedWrite | None,
+        timeout_s: float | None,
+    ) -> Appended | None:
         wanted = decode(text)
         known, self._known = self._known, None  # unknown after a failure
         if known is None or expected_seq not in (None, known.seq):
@@ -77,7 +101,7 @@ class StateSaver:
             else:
                 goal = merge(merge_base, self._keep(merge_base, wanted), known.state, resolve="ours").value
             goal, made = self._change(known.state, goal, len(text))
-            done = await self._append(made, known.seq, cause, timeout_s) if made else None
+            done = await self._append(made, known.seq, cause, write, timeout_s) if made else None
             if done is not None:
                 self._known = _Known(done.seq, goal)
                 return done
@@ -97,10 +121,17 @@ class StateSaver:
         # A stored key that is a secret cannot be deleted by its path, which would be redacted.
         return goal, made if self._redact(keys) == keys else [ops.replace(goal)]
 
-    async def _append(self, made: list[Operation], seq: int, cause: str, timeout_s: float | None) -> Appended | None:
+    async def _append(
+        self, made: list[Operation], seq: int, cause: str, write: KeyedWrite | None, timeout_s: float | None
+    ) -> Appended | None:
         """Append the operations; return None if the log has moved."""
+        wanted = mutations(made, cause=cause)
         try:
-            return await self._agent.append_many(mutations(made, cause=cause), expected_seq=seq, timeout_s=timeout_s)
+            if write is None:
+                return await self._agent.append_many(wanted, expected_seq=seq, timeout_s=timeout_s)
+            return await self._agent.append_many(
+                write.marked(wanted), expected_seq=seq, idempotency_key=write.key, timeout_s=timeout_s
+            )
         except Conflict as error:
             if error.reason is not Reason.SEQ_CONFLICT:
                 raise

@@ -7,7 +7,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from tallystick._model import convert
@@ -15,17 +17,27 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
 from tallystick._model.json import ObjectLike, check_text, encode
 from tallystick._model.listings import QUESTIONS
-from tallystick._model.log import MAIN, Consistency, Mutation, Operation, OperationKind, Revision, SeqRange
+from tallystick._model.log import (
+    MAIN,
+    Consistency,
+    DecidedMutation,
+    Mutation,
+    Operation,
+    OperationKind,
+    Revision,
+    SeqRange,
+)
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.calls import Calls
 from tallystick.branches import fork_team
-from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.errors import Invalid, NotFound, Reason, Refused
+from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.teams.deletion import delete_team
 from tallystick.teams.transaction import TeamTransaction
-from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted, team_checkpoint, team_state
-from tallystick.v1 import branch_pb2, common_pb2, team_pb2
+from tallystick.teams.values import PartAppended, TeamCheckpoint, TeamState, Transacted, team_checkpoint, team_state
+from tallystick.v1 import branch_pb2, common_pb2, state_pb2, team_pb2
 
 _PAGE: Final = 100
 
@@ -174,7 +186,12 @@ class Team:
         return tuple([state async for state in self.states(name, consistency=consistency, timeout_s=timeout_s)])
 
     async def roll_back(
-        self, name: str, *, epochs: Mapping[str, int] | None = None, timeout_s: float | None = None
+        self,
+        name: str,
+        *,
+        epochs: Mapping[str, int] | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
     ) -> Transacted | None:
         """Restore the states of all agents of a checkpoint, in one transaction: all or none.
 
@@ -183,6 +200,8 @@ class Team:
 
         Args:
             epochs: epochs of the leases that this client holds for the agents, by name.
+            idempotency_key: if a rollback to this checkpoint with this key was applied, return its result and change
+                nothing. After `Undecided`, the error's `metadata` has the key too.
             timeout_s: limits the fetch of each page, and the transaction.
 
         Returns:
@@ -195,6 +214,46 @@ class Team:
             StaleOwner: an agent has a lease, and its epoch was not given.
             Invalid: `TOO_LARGE`, the states do not fit into one transaction: `fork` the team instead.
         """
+        write = KeyedWrite.of(self._calls.key(idempotency_key), "roll_back", name)
+        try:
+            return await self._roll_back(name, epochs or {}, write, timeout_s)
+        except Refused:  # also as `KEY_REUSED`: after an earlier attempt the logs end elsewhere, so the request differs
+            if not idempotency_key or (earlier := await self._earlier_rollback(name, write, timeout_s)) is None:
+                raise
+            return earlier
+
+    async def _earlier_rollback(self, name: str, write: KeyedWrite, timeout_s: float | None) -> Transacted | None:
+        parts = []
+        for member in (await self.get_checkpoint(name, timeout_s=timeout_s)).members:
+            ref = common_pb2.AgentRef(namespace=self._namespace, agent=member.agent, branch=member.branch)
+            with suppress(NotFound):
+                if done := await write.find_after(partial(self._log, ref, timeout_s), member.seq):
+                    at = done.first_seq, done.seq, done.hash, done.time_unix_ms, done.revision
+                    parts.append(PartAppended(member.agent, member.branch, *at))
+        parts.sort(key=lambda part: part.revision.position)
+        return Transacted(tuple(parts), parts[-1].revision, replayed=True) if parts else None
+
+    async def _log(
+        self, ref: common_pb2.AgentRef, timeout_s: float | None, after_seq: int
+    ) -> AsyncGenerator[DecidedMutation, None]:
+        options = self._calls.session.read_options(Consistency.LINEARIZABLE)
+        request = state_pb2.ListMutationsRequest(agent=ref, after_seq=after_seq, limit=_PAGE, options=options)
+        while True:
+            page = await self._calls.read(
+                lambda node: node.state.ListMutations,
+                request,
+                consistency=Consistency.LINEARIZABLE,
+                timeout_s=timeout_s,
+            )
+            for message in page.mutations:
+                yield convert.decided_mutation(message)
+            if not (page.more and page.mutations):
+                return
+            request.after_seq = page.mutations[-1].seq
+
+    async def _roll_back(
+        self, name: str, epochs: Mapping[str, int], write: KeyedWrite, timeout_s: float | None
+    ) -> Transacted | None:
         states = [
             state
             async for state in self.states(
@@ -211,14 +270,14 @@ class Team:
             return None
         cut = await self.get_checkpoint(name, timeout_s=timeout_s)
         transaction = TeamTransaction(
-            self._calls, namespace=self._namespace, actor=self._actor, idempotency_key=None, timeout_s=timeout_s
+            self._calls, namespace=self._namespace, actor=self._actor, idempotency_key=write.key, timeout_s=timeout_s
         )
         schemas = await StateSchemas.load(self._calls, self._namespace, timeout_s)
         if schemas.versions:
             states = [await self._upcast(state, schemas, timeout_s) for state in states]
         try:
             async with transaction:
-                _rollback_parts(transaction, cut, states, epochs or {})
+                _rollback_parts(transaction, cut, states, epochs, write.id)
         except Invalid as error:
             if error.reason is not Reason.TOO_LARGE:
                 raise
@@ -346,7 +405,11 @@ class Team:
 
 
 def _rollback_parts(
-    transaction: TeamTransaction, cut: TeamCheckpoint, states: Sequence[TeamState], epochs: Mapping[str, int]
+    transaction: TeamTransaction,
+    cut: TeamCheckpoint,
+    states: Sequence[TeamState],
+    epochs: Mapping[str, int],
+    mark: bytes,
 ) -> None:
     """Replace the states of changed agents, and require that the others have not changed."""
     changed = {(state.member.agent, state.member.branch) for state in states}
@@ -359,4 +422,4 @@ def _rollback_parts(
         gone = SeqRange(member.seq + 1, state.head_seq)
         transaction.agent(
             member.agent, branch=member.branch, expected_seq=state.head_seq, epoch=epochs.get(member.agent, 0)
-        ).add(replace(Mutation.of(replaced, cause=f"rollback:{cut.name}"), takes_back=gone))
+        ).add(replace(Mutation.of(replaced, cause=f"rollback:{cut.name}"), takes_back=gone, id=mark))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
@@ -142,8 +143,8 @@ async def undo(service: Service, given: Undo) -> Record:
 class _AgentAtSeq(Agent):
     """An agent whose log seems to end at `expected_seq`, and which appends with a given key.
 
-    `History.undo` takes neither, so a repeated call would undo a second change. With this agent it computes the same
-    append again, which the nodes recognize.
+    `History.undo` takes no `expected_seq`. With this agent, a repeated call computes the same append again, which the
+    nodes recognize.
     """
 
     def __init__(self, client: Client, given: Undo, key: str) -> None:
@@ -162,7 +163,8 @@ class _AgentAtSeq(Agent):
 
     async def append_many(self, mutations: Sequence[Mutation], **options: Any) -> Appended:
         try:
-            return await super().append_many(mutations, idempotency_key=self._key, **options)
+            unmarked = [replace(each, id=b"") for each in mutations]  # the ids differ from call to call
+            return await super().append_many(unmarked, **options | {"idempotency_key": self._key})
         except Conflict as error:
             if error.reason is not Reason.SEQ_CONFLICT:
                 raise

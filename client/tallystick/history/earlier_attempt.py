@@ -1,0 +1,86 @@
+"""Idempotency keys of writes that the client computes from the state: an undo, a merge, a save, a rollback.
+
+The nodes recognize a repeated request, but the repetition of such a call is another request: after an undo, the next
+change is the one to undo. So the mutations carry an id that is made of the key and of what the call was asked to do,
+and a repetition looks for that id in the log. The nodes still refuse the key for a second append.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from tallystick._model.json import JSONLike, encode
+from tallystick._model.log import Appended, Consistency, DecidedMutation, Mutation
+from tallystick.errors import Compacted, NotFound, Reason, TallystickError
+
+if TYPE_CHECKING:
+    from tallystick.agents.log_reader import LogReader
+
+SEARCHED: Final = 1024
+"""Number of the newest mutations in which an earlier attempt is looked for."""
+SEARCHED_AT_MOST: Final = 64_000
+"""That number once the nodes have said that they know the key."""
+_ID_BYTES: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class KeyedWrite:
+    """The idempotency key of a call, and the id of the mutations that it appends."""
+
+    key: str
+    id: bytes
+
+    @classmethod
+    def of(cls, key: str, *request: JSONLike) -> KeyedWrite:
+        """Return the write that a call with this key and these arguments makes."""
+        return cls(key, hashlib.sha256(encode([key, *request])).digest()[:_ID_BYTES])
+
+    def marked(self, mutations: Iterable[Mutation]) -> list[Mutation]:
+        """Return the mutations with the id."""
+        return [replace(each, id=self.id) for each in mutations]
+
+    async def find(
+        self, agent: LogReader, timeout_s: float | None, refusal: TallystickError | None = None
+    ) -> Appended | None:
+        """Return the append of an earlier attempt, or None.
+
+        Args:
+            refusal: the error with which this attempt ended.
+        """
+        reach = SEARCHED_AT_MOST if refusal is not None and refusal.reason is Reason.KEY_REUSED else SEARCHED
+        try:
+            head = await agent.state_digest(consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
+        except NotFound:
+            return None
+        return await self.find_after(
+            lambda seq: agent.log(after_seq=seq, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s),
+            max(0, head.seq - reach),
+        )
+
+    async def find_after(
+        self, read_log: Callable[[int], AsyncGenerator[DecidedMutation, None]], after_seq: int
+    ) -> Appended | None:
+        """Return the append of an earlier attempt among the mutations after a seq, or None."""
+        while True:
+            try:
+                async with aclosing(read_log(after_seq)) as log:
+                    return await self._find_in(log)
+            except Compacted as error:  # retention removed some of them: search the rest
+                after_seq = max(after_seq + 1, int(error.metadata["oldest_seq"]))
+
+    async def _find_in(self, log: AsyncGenerator[DecidedMutation, None]) -> Appended | None:
+        last = None
+        async for each in log:
+            if each.mutation.id == self.id:
+                last = each
+            elif last is not None:
+                break
+        if last is None:
+            return None
+        return Appended(
+            last.seq - last.append_index, last.seq, last.hash, last.revision, last.time_unix_ms, replayed=True
+        )
