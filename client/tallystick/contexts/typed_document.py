@@ -16,6 +16,7 @@ import pycrdt
 
 from tallystick._model.json import JSON
 from tallystick.contexts.changes import plain
+from tallystick.contexts.key_index import KeyIndex
 from tallystick.errors import Corrupt, TallystickError
 
 SharedType: TypeAlias = "pycrdt.Map[object] | pycrdt.Array[object] | pycrdt.Text"
@@ -34,6 +35,9 @@ class Document(pycrdt.Doc[SharedType]):
         changed: number of changes, if a `Replica` counts them.
         new_kinds: kinds of roots that are recorded when the open transaction has succeeded, by name; None: each kind is
             recorded at once.
+        indexes: the sorted keys of the maps that were searched, by name.
+        indexed_state: during a transaction, the state vector up to which `indexes` know all keys that were set. It
+            falls behind if the program edits through pycrdt, and not through views.
     """
 
     def __init__(self, client_id: int) -> None:
@@ -43,6 +47,8 @@ class Document(pycrdt.Doc[SharedType]):
         self.came = 0
         self.changed: int | None = None
         self.new_kinds: dict[str, str] | None = None
+        self.indexes: dict[str, KeyIndex] = {}
+        self.indexed_state = b""
         self._looked: dict[str, tuple[int, bool]] = {}
 
     def __setitem__(self, key: str, value: SharedType) -> None:
@@ -58,6 +64,36 @@ class Document(pycrdt.Doc[SharedType]):
     def is_in_transaction(self) -> bool:
         """Whether a transaction is open, whose changes are not counted yet."""
         return self._txn is not None
+
+    def transaction(self, origin: object = None) -> pycrdt.Transaction:
+        """Return the open transaction, or a new one. Those of a `Replica` have an origin; mere reads have none."""
+        if origin is not None and self.indexes and self._txn is None:
+            self.indexed_state = self.get_state()
+            for index in self.indexes.values():
+                index.forget_writes()
+        return super().transaction(origin)
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether `indexes` know all keys that were set."""
+        return not self.indexes or self._txn is None or self.indexed_state == self.get_state()
+
+    def index_of(self, name: str, root: pycrdt.Map[object]) -> KeyIndex | None:
+        """Return the index of a map's keys; None while the open transaction may have set keys that it lacks."""
+        if not self.is_indexed:
+            return None
+        index = self.indexes.get(name)
+        if index is None or index.made_during not in (None, self.changed):
+            if index is not None:
+                index.close()
+            index = self.indexes[name] = KeyIndex(root, self.changed if self.is_in_transaction else None)
+            self.indexed_state = self.get_state()
+        return index
+
+    def close_indexes(self) -> None:
+        """Stop observing the maps. pycrdt allows that only on the thread that began it."""
+        while self.indexes:
+            self.indexes.popitem()[1].close()
 
     def apply_update(self, update: bytes) -> None:
         """Apply an update, and count it."""

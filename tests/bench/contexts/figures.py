@@ -29,5 +29,9 @@ FIGURES: Final = (
     Figure("open_cold_ms", "the same, at a node that has just started", "ms", 250, raw=("pycrdt_load_ms",)),
     Figure("idle_worker_mib", "memory of a worker (RSS), documents idle", "MiB", 100, by_worst=True),
     Figure("gap_ms", "longest answer of a node while it loads and sends a large document", "ms", 50),
+    Figure("growth_set", "CPU for ten times the edits: checking and adding to a set", "x", 13.0),
+    Figure("growth_board", "the same, reading and setting one task", "x", 13.0),
+    Figure("growth_text", "the same, streaming a text", "x", 13.0),
+    Figure("growth_opening", "the same, opening a context for each edit", "x", 13.0),
     Figure("heal_ms", "from the end of a partition to equal digests", "ms", 5000, by_worst=True),
 )

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from tests.bench.contexts import documents, edits, healing, raw
+from tests.bench.contexts import documents, edits, growth, healing, raw
 from tests.bench.contexts.plan import Bench, Plan, Say
 from tests.bench.contexts.trace import trace
 from tests.bench.figures import Reading
@@ -23,7 +23,12 @@ REPEATED: Final[dict[str, Measure]] = {
     "quorum": edits.quorum,
     "singles": edits.singles,
 }
-ONCE: Final[dict[str, Measure]] = {"opening": documents.opening, "gap": documents.gap, "idle": documents.idle}
+ONCE: Final[dict[str, Measure]] = {
+    "opening": documents.opening,
+    "gap": documents.gap,
+    "idle": documents.idle,
+    "growth": growth.growth,
+}
 NAMES: Final = (*REPEATED, "trace", *ONCE, "heal")
 
 

@@ -3,7 +3,7 @@
 - Each field is a key of its own, `<task>/<field>`, so concurrent writes to different fields are all kept. Of concurrent
   writes to the same field, one wins, as in a map.
 - A task exists as long as it has a field. Removing a task removes the fields that this replica knows; a field that is
-  set concurrently brings the task back, with only that field.
+  set concurrently brings the task back, with only that field. `Context.overlaps` reports that.
 - Editing works offline, claiming does not: see `claims.py`.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Final, cast
 
 from tallystick.contexts.views.claims import Claim, ClaimInfo, Claims, check_task
-from tallystick.contexts.views.kinds import Kind, board_tasks
+from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
 from tallystick.contexts.views.replica_access import ReplicaAccess
 from tallystick.contexts.views.root import MapRoot, View, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
@@ -68,7 +68,7 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         return self.tasks().values()
 
     def __len__(self) -> int:
-        return len({key.partition("/")[0] for key in self._root().keys()})  # noqa: SIM118
+        return self._count(task_of)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r}, {self.tasks()!r:.200})"
@@ -91,20 +91,24 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         }
         if not plain:
             return
-        with self._edit() as root:
+        is_bare = "status" not in fields and task not in self
+        with self._edit(sets=plain) as root:
+            if is_bare:
+                self._mark(ADDED, task)
             for key, value in plain.items():
                 root[key] = value
 
     def remove(self, task: str, *fields: str) -> None:
         """Remove a task, or only these fields of it, in one edit. Does nothing if they don't exist."""
-        keys = self._keys(task)
-        if fields:
-            keys = [key for key in keys if key.partition("/")[2] in fields]
+        known = self._keys(task)
+        keys = [key for key in known if not fields or key.partition("/")[2] in fields]
         if not keys:
             return
         with self._edit() as root:
             for key in keys:
                 del root[key]
+            if keys == known:
+                self._mark(REMOVED, task)
 
     async def claim(self, task: str, *, ttl_s: float = 30.0, timeout_s: float | None = None) -> Claim:
         """Claim a task exclusively for `ttl_s` seconds, by a majority. The task need not be on the board.
@@ -149,6 +153,12 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
         if self._claims is None:
             self._claims = self._make_claims(self._name)
         return self._claims
+
+    def _mark(self, what: str, task: str) -> None:
+        """Record what this edit means for the whole task, so that the nodes can find overlaps."""
+        key = f"{what}/{self._name}/{task}"
+        self._reserved[key] = True
+        del self._reserved[key]
 
     def _keys(self, task: str) -> list[str]:
         return self._keys_from(f"{task}/")

@@ -35,6 +35,11 @@ _ROOTS: Final = "roots/"
 RESTORED: Final = "restored"
 """Key in that root that changes when an earlier content is restored."""
 
+REMOVED: Final = "removed"
+ADDED: Final = "added"
+"""With `/<board>/<task>`, keys in that root that are set and deleted at once. They show the nodes that an edit removed
+a whole task, or made one without a status."""
+
 
 class Kind(enum.StrEnum):
     """Kind of a root."""
@@ -143,7 +148,18 @@ def element_key(element: object, writer: int) -> str:
 
 def set_texts(keys: Iterable[str]) -> set[str]:
     """Return the JSON texts of the elements in a set with these keys."""
-    return {text for text in (key.rpartition("#")[0] for key in keys) if _is_element(text)}
+    return {text for text in map(element_of, keys) if text is not None}
+
+
+def element_of(key: str) -> str | None:
+    """Return the JSON text of the element that a key of a set stands for; None if it is no such key."""
+    text = key.rpartition("#")[0]
+    return text if _is_element(text) else None
+
+
+def task_of(key: str) -> str:
+    """Return the task that a key of a board belongs to."""
+    return key.partition("/")[0]
 
 
 def set_elements(keys: Iterable[str]) -> list[object]:

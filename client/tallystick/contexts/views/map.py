@@ -89,7 +89,7 @@ class MapView(View[MapRoot], MutableMapping[str, Value]):
             plain[check_key(key, path)] = normalise(value, path)
         if not plain:
             return
-        with self._edit() as root:
+        with self._edit(sets=plain) as root:
             for key, value in plain.items():
                 root[key] = value
 

@@ -16,16 +16,15 @@ invisible to those who use the right type. Therefore:
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import islice, takewhile
 from typing import ClassVar, Final, Generic, TypeAlias, cast
 
 import orjson
 import pycrdt
 
 from tallystick.contexts import typed_document
+from tallystick.contexts.key_index import GroupOf, KeyIndex
 from tallystick.contexts.typed_document import RootT, SharedType, holds_characters, peek_root
 from tallystick.contexts.views.kinds import RESERVED, Kind, kinds_of, needs_exact_read, root_key
 from tallystick.contexts.views.replica_access import Document, ReplicaAccess
@@ -193,8 +192,6 @@ class View(Generic[RootT]):
         self._reserved = reserved_root(self._doc)
         self._bound: RootT | None = None
         self._is_declared = False
-        self._sorted: list[str] = []
-        self._sorted_at: tuple[Document, int] | None = None
         self._check_schema()
         self._root()
 
@@ -215,6 +212,7 @@ class View(Generic[RootT]):
         """
         doc = self._held.doc
         if doc is not self._doc:
+            self._close()
             self._doc, self._reserved, self._bound = doc, reserved_root(doc), None
         declared = self._declared_kind()
         if declared is not None and declared != self.kind:
@@ -229,13 +227,16 @@ class View(Generic[RootT]):
         return self._bound
 
     @contextmanager
-    def _edit(self, root: RootT | None = None) -> Iterator[RootT]:
+    def _edit(self, root: RootT | None = None, *, sets: Iterable[str] = ()) -> Iterator[RootT]:
         """Open a transaction and return the root. Validate values first, since pycrdt can't roll back a transaction.
 
         Args:
             root: result of `_root`, if it was just called.
+            sets: the keys of a map that the edit sets.
         """
         root = self._root() if root is None else root
+        doc = self._doc
+        indexed = doc if isinstance(doc, typed_document.Document) and doc.is_in_transaction and doc.is_indexed else None
         with self._held.transaction():
             if self._held.doc is not self._doc:
                 root = self._root()
@@ -243,17 +244,35 @@ class View(Generic[RootT]):
                 self._declare()
                 root = self._root()
             yield root
+            if indexed is not None and indexed.indexes:  # the transaction goes on, and may read what was written
+                indexed.indexed_state = indexed.get_state()
+                if self._name in indexed.indexes:
+                    indexed.indexes[self._name].writes(sets)
 
     def _keys_from(self, begin: str) -> list[str]:
-        """Return the keys of a map that begin so, sorted. All are sorted again only if the document has changed."""
+        """Return the keys of a map that begin so, sorted."""
+        root, index = self._indexed()
+        if index is None:
+            return sorted(key for key in root.keys() if key.startswith(begin))  # noqa: SIM118
+        return [key for key in index.starting_with(begin) if key in root]
+
+    def _count(self, group_of: GroupOf) -> int:
+        """Return the number of tasks or elements that the keys of a map belong to."""
+        root, index = self._indexed()
+        if index is None or root.doc._txn is not None:  # noqa: SLF001 - the open transaction has no public name
+            return len(set(map(group_of, root.keys())) - {None})
+        return index.count(group_of)
+
+    def _indexed(self) -> tuple[MapRoot, KeyIndex | None]:
         root = cast("MapRoot", self._root())  # type: ignore[redundant-cast]  # by mypy's view of one RootT
-        doc = self._doc
-        changed = doc.changed if isinstance(doc, typed_document.Document) and not doc.is_in_transaction else None
-        if changed is None or self._sorted_at != (doc, changed):
-            self._sorted = sorted(root.keys())
-            self._sorted_at = None if changed is None else (doc, changed)
-        first = bisect_left(self._sorted, begin)
-        return list(takewhile(lambda key: key.startswith(begin), islice(self._sorted, first, None)))
+        if self._bound is None or not isinstance(self._doc, typed_document.Document):
+            return root, None
+        return root, self._doc.index_of(self._name, root)
+
+    def _close(self) -> None:
+        """Stop observing the document."""
+        if isinstance(self._doc, typed_document.Document):
+            self._doc.close_indexes()
 
     def _declare(self) -> None:
         if isinstance(self._doc, typed_document.Document) and self._doc.new_kinds is not None:

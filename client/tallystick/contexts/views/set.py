@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, MutableSet
 from typing import TypeAlias, TypeGuard, TypeVar
 
-from tallystick.contexts.views.kinds import Kind, element_key, element_text, set_elements, set_texts
+from tallystick.contexts.views.kinds import Kind, element_key, element_of, element_text, set_elements
 from tallystick.contexts.views.root import MapRoot, View
 from tallystick.contexts.views.values import check_key, normalise
 from tallystick.errors import Invalid, Reason
@@ -32,14 +32,13 @@ class SetView(View[MapRoot], MutableSet[Element]):
     kind = Kind.SET
 
     def __contains__(self, element: object) -> bool:
-        text = _text_of(element)
-        return text is not None and text in set_texts(self._keys_from(f"{text}#"))
+        return bool(self._keys(element))
 
     def __iter__(self) -> Iterator[Element]:
         return iter(self.elements())
 
     def __len__(self) -> int:
-        return len(set_texts(self._root().keys()))
+        return self._count(element_of)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r}, {self.elements()!r:.200})"
@@ -58,26 +57,28 @@ class SetView(View[MapRoot], MutableSet[Element]):
         keys = [element_key(self._check_element(element), writer) for element in elements]
         if not keys:
             return
-        with self._edit() as root:
+        with self._edit(sets=keys) as root:
             for key in keys:
                 root[key] = True
 
     def discard(self, element: Element) -> None:
         """Remove an element if it exists. A concurrent `add` wins."""
-        text = _text_of(element)
-        self._remove({text} if text is not None else set())
+        self._remove(self._keys(element))
 
     def clear(self) -> None:
         """Remove all current elements, in one edit. Elements that are added concurrently stay."""
-        self._remove(None)
+        self._remove(list(self._root().keys()))
 
     @classmethod
     def _from_iterable(cls, elements: Iterable[T]) -> set[T]:
         """Return the result of `|`, `&`, `-` and `^` as a plain set."""
         return set(elements)
 
-    def _remove(self, texts: set[str] | None) -> None:
-        keys = [key for key in self._root().keys() if texts is None or key.rpartition("#")[0] in texts]  # noqa: SIM118
+    def _keys(self, element: object) -> list[str]:
+        text = _text_of(element)
+        return [] if text is None else [key for key in self._keys_from(f"{text}#") if element_of(key) == text]
+
+    def _remove(self, keys: list[str]) -> None:
         if not keys:
             return
         with self._edit() as root:

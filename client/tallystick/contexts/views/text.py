@@ -7,17 +7,25 @@
 - Indexes that are negative or beyond the end work as in a slice.
 - Texts that two replicas insert at the same index are both kept, unbroken. If one replica deletes a range in which
   another one inserts, the insertion is kept.
-- Replacing the text applies small edits: see `text_edits.py`.
+- Replacing the text changes only the words that differ: see `text_edits.py`.
+- Appending, and inserting at an anchor, need no index and don't read the text.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
 
 from tallystick.contexts.views.kinds import Kind
 from tallystick.contexts.views.replica_access import ReplicaAccess
 from tallystick.contexts.views.root import TextRoot, View
 from tallystick.contexts.views.text_anchor import TextAnchor, TextAnchors
-from tallystick.contexts.views.text_edits import text_edits
+from tallystick.contexts.views.text_edits import TextEdit, text_edits
 from tallystick.contexts.views.values import Value, ValueLike, check_key, check_text, child, normalise, read_value
+
+RUN_BYTES: Final = 8 * 1024
+"""Growth of a text after which an insertion ends with a deleted character. pycrdt joins what one writer adds piece by
+piece into one item, and each further piece takes as long as that item is. The deleted character begins a new item."""
 
 
 class TextView(View[TextRoot]):
@@ -40,8 +48,10 @@ class TextView(View[TextRoot]):
         self._ascii_state = b""
         """State vector at which the text was known to be ASCII; empty if unknown."""
         self._text = ""
+        self._appended: list[str] = []
+        """What was appended to `_text` since it was last read."""
         self._text_version: tuple[object, bytes, int] | None = None
-        self.anchors = TextAnchors(self._root, self.insert)
+        self.anchors = TextAnchors(self._root, self._insert_at)
 
     def __str__(self) -> str:
         return self._read(self._root())
@@ -68,8 +78,7 @@ class TextView(View[TextRoot]):
 
     def append(self, text: str) -> None:
         """Add text at the end."""
-        length = len(self)
-        self.replace(length, length, text)
+        self._insert_at(None, text)
 
     def delete(self, start: int, stop: int) -> None:
         """Delete the characters from `start` up to, but not including, `stop`."""
@@ -92,14 +101,23 @@ class TextView(View[TextRoot]):
             self._replace(edited, start, stop, plain, is_ascii=is_ascii)
 
     def set(self, text: str) -> None:
-        """Change the content to this text by small edits, so that concurrent edits of unchanged parts are kept."""
-        plain = check_text(text, self._path)
-        edits = text_edits(str(self), plain)
+        """Change the content to this text by replacing the words that differ, so that concurrent edits are kept.
+
+        If two replicas change the same word, the text has both new words side by side, and `Context.overlaps` reports
+        that. In scripts without spaces, such as Chinese, single characters are replaced.
+        """
+        plain, before = check_text(text, self._path), str(self)
+        edits = text_edits(before, plain)
         if not edits:
             return
         with self._edit() as root:
-            for edit in edits:
-                self._replace(root, edit.start, edit.stop, edit.text, is_ascii=self._is_ascii(root))
+            if len(before.encode()) == len(root):
+                for edit, (first, last) in zip(edits, _ranges_in_bytes(before, edits), strict=True):
+                    self._write(root, first, last, edit.text, _last_letter_bytes(before[edit.start : edit.stop]))
+                self._text, self._appended, self._text_version = plain, [], self._version(root)
+            else:  # it has embedded objects
+                for edit in edits:
+                    self._replace(root, edit.start, edit.stop, edit.text, is_ascii=False)
 
     def anchor(self, index: int) -> TextAnchor:
         """Return a position that moves along with all edits, to insert text there later. The index is as in a slice."""
@@ -128,14 +146,45 @@ class TextView(View[TextRoot]):
     def _replace(self, root: TextRoot, start: int, stop: int, text: str, *, is_ascii: bool) -> None:
         first, last = (start, stop) if is_ascii else self._units(root, start, stop)
         before = None if is_ascii else self._read(root)
-        self.anchors.on_edit(root, first, last, text)
-        if first < last:
-            del root[first:last]
-        if text:
-            root.insert(first, text)
+        self._write(root, first, last, text)
         self._ascii_state = self._held.doc.get_state() if is_ascii and text.isascii() else b""
         if before is not None:
             self._text, self._text_version = before[:start] + text + before[stop:], self._version(root)
+
+    def _insert_at(self, position: int | None, text: str) -> None:
+        """Insert text at one of pycrdt's positions, or at the end. What is known of the content stays known."""
+        plain = check_text(text, self._path)
+        root = self._root()
+        if not plain:
+            return
+        with self._edit(root) as edited:
+            version, length = self._version(edited), len(edited)
+            position = length if position is None else min(position, length)
+            self._write(edited, position, position, plain)
+            now = self._version(edited)
+            if version[1] == self._ascii_state and plain.isascii():
+                self._ascii_state = now[1]
+            if version == self._text_version and position == length:
+                self._appended.append(plain)
+                self._text_version = now
+
+    def _write(self, root: TextRoot, first: int, last: int, text: str, behind: int = 0) -> None:
+        """Replace a range that is given in pycrdt's positions.
+
+        Args:
+            behind: number of the range's last bytes that the new text is put in front of. A new word that is put inside
+                the old one stays in front of what others add after that word.
+        """
+        self.anchors.on_edit(root, first, last, text)
+        length, size_bytes = len(root), len(text.encode())
+        if first == last and length // RUN_BYTES != (length + size_bytes) // RUN_BYTES:
+            text, behind = text + " ", 1
+        elif first < last:
+            del root[first : last - behind]
+        if text:
+            root.insert(first, text)
+        if behind:
+            del root[first + size_bytes : first + size_bytes + behind]
 
     def _version(self, root: TextRoot) -> tuple[object, bytes, int]:
         """Identify the content: an insertion changes the state vector, and deletions alone change the length."""
@@ -145,6 +194,9 @@ class TextView(View[TextRoot]):
         version = self._version(root)
         if version != self._text_version:
             self._text, self._text_version = str(root), version
+        elif self._appended:
+            self._text += "".join(self._appended)
+        self._appended.clear()
         return self._text
 
     def _is_ascii(self, root: TextRoot) -> bool:
@@ -165,6 +217,20 @@ class TextView(View[TextRoot]):
         if len(root) != sum(len(part.encode()) if isinstance(part, str) else 1 for part, _ in root.diff()):
             self._clash(Kind.LIST)
         return _skip_embedded(root, first), _skip_embedded(root, last)
+
+
+def _last_letter_bytes(old: str) -> int:
+    """Return the size of the last character, unless it is a word by itself."""
+    return len(old[-1].encode()) if len(old) > 1 and not old[-2].isspace() else 0
+
+
+def _ranges_in_bytes(text: str, edits: list[TextEdit]) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of edits, which come last one first, in bytes of UTF-8."""
+    index, position = len(text), len(text.encode())
+    for edit in edits:
+        stop = position - len(text[edit.stop : index].encode())
+        index, position = edit.start, stop - len(text[edit.start : edit.stop].encode())
+        yield position, stop
 
 
 def _range(start: int, stop: int, length: int) -> tuple[int, int]:

@@ -51,7 +51,11 @@ class TextAnchor:
 
 
 class TextAnchors:
-    """Moves the anchors of one text, as long as they are in use."""
+    """Moves the anchors of one text, as long as they are in use.
+
+    Args:
+        insert: inserts text at one of pycrdt's positions.
+    """
 
     def __init__(self, root: Callable[[], pycrdt.Text], insert: Callable[[int, str], None]) -> None:
         self._root_now, self._insert = root, insert
@@ -73,9 +77,10 @@ class TextAnchors:
 
     def insert(self, anchor: TextAnchor, text: str) -> None:
         """Insert text at an anchor, and move it behind the text."""
-        index, self._inserting = anchor.index, anchor
+        self._follow_document()
+        self._inserting = anchor
         try:
-            self._insert(index, text)
+            self._insert(anchor.position, text)
         finally:
             self._inserting = None
 
@@ -101,7 +106,7 @@ class TextAnchors:
         self.close()
         if old is not None and self._anchors:
             before, after = str(old), str(root)
-            for edit in text_edits(before, after):
+            for edit in (each.narrowed(before) for each in text_edits(before, after)):
                 start, stop = position_of(old, edit.start), position_of(old, edit.stop)
                 self._move(start, stop, len(edit.text.encode()))
         here = weakref.ref(self)  # pycrdt would keep the view in memory otherwise

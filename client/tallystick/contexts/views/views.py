@@ -100,8 +100,9 @@ class Views:
         return shown
 
     def close(self) -> None:
-        """Stop observing texts for their anchors."""
+        """Stop observing texts for their anchors, and maps for their keys."""
         for view in self._kept.values():
+            view._close()  # noqa: SLF001 - not a method for programs
             if isinstance(view, TextView):
                 view.anchors.close()
 
