@@ -48,7 +48,7 @@ async def read_watch(
             if not isinstance(response, response_type):
                 raise AttemptError(Failure(Unavailable(f"{endpoint.address} ended the watch")))
             yield response
-            if _is_cut_off(response) and (other := await _find_node_with_leader(calls, endpoint)) is not None:
+            if _is_cut_off(response) and (other := await find_node_with_leader(calls, endpoint)) is not None:
                 calls.endpoints.move_to(other)
                 raise AttemptError(Failure(Unavailable(f"{endpoint.address} has no contact with the leader")))
 
@@ -57,18 +57,23 @@ def _is_cut_off(answer: Answer) -> bool:
     return answer.header.age_ms >= CUT_OFF_S * 1000
 
 
-async def _find_node_with_leader(calls: Calls, current: Endpoint) -> Endpoint | None:
-    """Return another endpoint whose node has a leader. Without one, the current stream is as good as any."""
+async def ask_for_contact(calls: Calls, endpoint: Endpoint, timeout_s: float) -> bool:
+    """Return whether a node has contact with a leader. Raises `AttemptError` if it does not answer."""
     request = state_pb2.ListNamespacesRequest(options=calls.session.read_options(Consistency.LOCAL), limit=1)
+    answer = await calls.once(
+        endpoint, lambda node: node.state.ListNamespaces, request, timeout_s=timeout_s, writes=False
+    )
+    return not _is_cut_off(answer)
+
+
+async def find_node_with_leader(calls: Calls, current: Endpoint) -> Endpoint | None:
+    """Return another endpoint whose node has a leader. Without one, the current stream is as good as any."""
 
     async def has_leader(endpoint: Endpoint) -> bool:
         try:
-            answer = await calls.once(
-                endpoint, lambda node: node.state.ListNamespaces, request, timeout_s=ASK_OTHERS_S, writes=False
-            )
+            return await ask_for_contact(calls, endpoint, ASK_OTHERS_S)
         except AttemptError:
             return False
-        return not _is_cut_off(answer)
 
     others = [endpoint for endpoint in calls.endpoints.all() if endpoint is not current]
     return next(itertools.compress(others, await asyncio.gather(*map(has_leader, others))), None)

@@ -22,7 +22,7 @@ from tallystick.contexts.delivery import Ack, Delivery
 from tallystick.contexts.edit_rows import StoredReplica
 from tallystick.contexts.node_records import BlameLine, Edit, Overlap, Version
 from tallystick.contexts.open_claims import open_claims
-from tallystick.contexts.presence import Presence
+from tallystick.contexts.presence import Presence, ReplicaPresence
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.rejected_edits import Refusal
 from tallystick.contexts.replica_state import ReplicaState
@@ -58,10 +58,11 @@ class Context:
     """A shared document with a live local replica. Created by `Client.context`; used as `async with`.
 
     Edits change the local replica at once and never wait; they are sent in the background. `flush` waits until they are
-    stored. The end of the block waits until one node has them.
+    stored. The end of the block waits until one node has them, and until a majority has them if one is in reach.
 
     Raises, at the end of the block:
-        Unavailable: edits are lost, since no node received them in time, and there is no local store.
+        Unavailable: edits are lost, since no node received them in time, and there is no local store. If they were
+            sent, so that a node may have stored them, the error is also `Undecided`.
         Refused: an edit was refused since the last flush, and there is no `on_refused` callback.
 
     Example:
@@ -91,10 +92,12 @@ class Context:
             check_edit=self._audience.check_edit,
         )
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store)
-        self._delivery = Delivery(self.name, self._state, store, self._link.standing)
+        self._delivery = Delivery(self.name, self._state, store, self._link.standing, self._link.seek_majority)
         self._stored = StoredContext(calls, contexts, writers, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
-        self._presence = Presence(calls, origin.ref, actor=origin.actor, writer=self._state.writer_now)
+        self._presence = ReplicaPresence(
+            calls, origin.ref, actor=origin.actor, writer=self._state.writer_now, contacts=contexts.contacts
+        )
         self._views = Views(self, self._make_claims)
         self._resolver = OverlapResolver(self, self._views, self._stored, calls, origin.ref)
         self._holder = calls.outside.new_key()
@@ -112,9 +115,9 @@ class Context:
             kept = StoredReplica()
         try:
             self._holder = await self._store.claims_holder(self._holder)
-            if kept.guid:
-                self._state.load(kept, await self._link.supply.first(kept))
-            self._runner = asyncio.create_task(self._link.run())
+            await self._link.supply.open(kept)
+            self._presence.continue_after(self._link.supply.presence_clock)
+            self._runner = asyncio.create_task(self._synchronize())
             await self._wait_opened(is_held=bool(kept.guid) and self._origin.after is None)
             self._calls.observing.track_context(self.name, lambda: self._link.standing.cursor)
         except BaseException:
@@ -156,7 +159,7 @@ class Context:
 
     @property
     def writer(self) -> int:
-        """Writer id of this replica, its Yjs client id. No other replica uses it.
+        """Writer id of this replica, its Yjs client id. No other open replica uses it.
 
         Raises:
             Unavailable: there is no id yet, and no node is reachable to assign one.
@@ -290,7 +293,9 @@ class Context:
         """Iterate over all changes from now on, in order. `Lagged` replaces changes that were not read in time.
 
         Raises:
-            TallystickError: the error that closed the context.
+            NotFound: the context was deleted.
+            Denied: the right to read it was revoked.
+            TallystickError: another error that closed the context; `Unavailable` if it or its client was closed.
         """
         self._watch()
         return self._audience.iterate(self._audience.open_queue())
@@ -422,6 +427,11 @@ class Context:
                     f"could not open the context {self.name!r} within {limit_s} s"
                 ) from self._link.standing.failure
 
+    async def _synchronize(self) -> None:
+        ended = await self._link.run()
+        self._audience.end(ended)
+        self._presence.end(ended)
+
     async def _end(self) -> None:
         """Close all parts, even if closing one of them fails."""
         runner, self._runner = self._runner, None
@@ -433,9 +443,12 @@ class Context:
                 if runner is not None:
                     await cancel_and_wait(runner)
             finally:
+                if runner is not None:
+                    self._link.supply.close(self._presence.last_clock)
                 ended = Unavailable(f"the context {self.name!r} is closed")
                 self._state.end(ended)
                 self._audience.end(ended)
+                self._presence.end(ended)
                 self._views.close()
                 self._state.replica.close()
                 await self._store.close()

@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Literal
 
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.store import Store
 from tallystick.contexts.sync_status import SyncStatus
-from tallystick.errors import Invalid, TallystickError, Unavailable
+from tallystick.errors import Invalid, NotFound, TallystickError, Unavailable, Undecided
+
+logger: Final = logging.getLogger(__name__)
 
 CLOSE_S: Final = 2.0
 """How long closing waits until a node has stored the local edits, if they are in a local store or the block raised."""
+MAJORITY_S: Final = 0.25
+"""How long closing then waits for a majority, before it checks whether one is in reach."""
 
 Ack = Literal["disk", "local", "quorum"]
+
+
+class UndecidedEdits(Undecided, Unavailable):
+    """A context was closed with edits that a node may have stored. Programs catch it as either of its bases."""
+
+    @property
+    def advice(self) -> str:
+        """What to do next, in one sentence."""
+        return "Open the context again, and look for the edits before you repeat them."
 
 
 class Delivery:
@@ -22,10 +37,19 @@ class Delivery:
 
     Args:
         name: name of the context, for errors.
+        seek_majority: moves the stream to a node with a leader, and returns whether there is one.
     """
 
-    def __init__(self, name: str, state: ReplicaState, store: Store, standing: SyncStatus) -> None:
+    def __init__(
+        self,
+        name: str,
+        state: ReplicaState,
+        store: Store,
+        standing: SyncStatus,
+        seek_majority: Callable[[], Awaitable[bool]],
+    ) -> None:
         self._name, self._state, self._store, self._standing = name, state, store, standing
+        self._seek_majority = seek_majority
 
     async def flush(self, ack: Ack, limit_s: float) -> None:
         """Wait until all edits made so far are stored; see `Context.flush`."""
@@ -49,13 +73,13 @@ class Delivery:
             unsent = len(state.outbox)
             raise Unavailable(
                 f"{unsent} edits of {self._name!r} did not reach {ack!r} within {limit_s} s; they are "
-                "kept and sent later",
+                f"kept and sent later{self._blocked_by()}",
                 metadata={"unsent": str(unsent)},
             ) from self._standing.failure
         state.refusals.raise_first()
 
     async def finish(self, timeout_s: float, *, has_failed: bool) -> TallystickError | None:
-        """Wait until a node has all edits. Return an error if some will be lost, or were refused unnoticed.
+        """Wait until a node has all edits. Return an error if some may be lost, or were refused unnoticed.
 
         Args:
             has_failed: the context is closed because of an error, so waiting long would only delay it.
@@ -65,12 +89,52 @@ class Delivery:
             with suppress(TallystickError, TimeoutError):
                 async with asyncio.timeout(CLOSE_S if is_hurried else timeout_s):
                     await state.until(lambda: state.is_synced_by_node)
-        lost = 0 if self._store.is_durable else state.outbox.unreceived
-        if lost:
-            failure = self._standing.failure
-            return Unavailable(
-                f"{lost} edits of {self._name!r} are lost: no node received them before the context was closed, and "
-                f"it has no local store ({failure.message if failure else 'the nodes did not answer in time'})",
-                metadata={"unsent": str(lost)},
+                    await self._until_majority(is_hurried=is_hurried)
+        if self._store.is_durable:
+            return state.refusals.unheard()
+        if state.outbox.unreceived:
+            return self._unreceived()
+        if len(state.outbox) and state.error is None:
+            logger.warning(
+                "the context %r was closed with %d edits that only one node is known to have; they are lost if that "
+                "node never rejoins the cluster. Call `flush` to wait for a majority, or use a local store",
+                self._name,
+                len(state.outbox),
             )
         return state.refusals.unheard()
+
+    async def _until_majority(self, *, is_hurried: bool) -> None:
+        """Wait for a majority while one is in reach: the node that has the edits may have been removed."""
+        state = self._state
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MAJORITY_S):
+                    await state.until(lambda: state.is_synced_by_node and not len(state.outbox))
+                return
+            if is_hurried or not await self._seek_majority():
+                return
+
+    def _unreceived(self) -> Unavailable:
+        """Return the error for edits that no node has acknowledged."""
+        state = self._state
+        failure = state.error or self._standing.failure
+        why = f"({failure.message if failure else 'the nodes did not answer in time'}){self._blocked_by()}"
+        unsent = state.outbox.unreceived
+        undecided = 0 if isinstance(state.error, NotFound) else state.outbox.undecided
+        if not undecided:
+            return Unavailable(
+                f"{unsent} edits of {self._name!r} are lost: no node received them before the context was closed, and "
+                f"it has no local store {why}",
+                metadata={"unsent": str(unsent)},
+            )
+        later = f"; {unsent - undecided} later edits were never sent" if unsent > undecided else ""
+        return UndecidedEdits(
+            f"{undecided} edits of {self._name!r} may or may not be stored: they were sent, but no node acknowledged "
+            f"them before the context was closed {why}{later}",
+            metadata={"unsent": str(unsent), "undecided": str(undecided)},
+        )
+
+    def _blocked_by(self) -> str:
+        """Return the end of an error's text if the cluster has lost edits that the waiting ones may depend on."""
+        failure = self._standing.resend_failure
+        return f"; the cluster lacks earlier edits, and did not accept them again: {failure.message}" if failure else ""

@@ -3,7 +3,8 @@
 - A client's state is sent again every `HEARTBEAT_S`, under the replica's writer id. Nodes remove a client after 30 s
   without it.
 - `changes` yields the current state. A slow reader misses intermediate states, but never the last one.
-- A broken stream is opened again, at any node. Until a node answers, the last known states stay.
+- A broken stream is opened again, at any node. Until a node answers, the last known states stay. A stream also leaves
+  a node that has no contact with the leader, if another node has.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.cancellation import cancel_and_wait, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, failure_of, wait_s
+from tallystick.contexts.leader_contact import LeaderContacts
 from tallystick.contexts.limits import PRESENCE_BYTES
 from tallystick.errors import Corrupt, Invalid, Reason, Refused, TallystickError, Unavailable
 from tallystick.v1 import context_pb2
@@ -52,8 +54,15 @@ class Presence:
     """Presence data of one context, from `Context.presence`. It connects on first use."""
 
     def __init__(
-        self, calls: Calls, ref: context_pb2.ContextRef, *, actor: str, writer: Callable[[], int | None]
+        self,
+        calls: Calls,
+        ref: context_pb2.ContextRef,
+        *,
+        actor: str,
+        writer: Callable[[], int | None],
+        contacts: LeaderContacts | None = None,
     ) -> None:
+        self._contacts = contacts or LeaderContacts(calls)
         self._calls, self._ref, self._actor, self._writer_now = calls, ref, actor, writer
         self._others: dict[int, Present] = {}
         self._clock = 0
@@ -129,7 +138,7 @@ class Presence:
         self._start()
 
     def _start(self) -> None:
-        if self._runner is None:
+        if self._runner is None and self._error is None:
             self._runner = asyncio.get_running_loop().create_task(self._run())
 
     def _check(self) -> None:
@@ -160,10 +169,10 @@ class Presence:
         call: Call = endpoint.contexts.Presence(None)
         before = cancellations()
         opening = context_pb2.PresenceOpen(context=self._ref, actor=self._actor, writer=self._writer)
-        speaker: asyncio.Task[None] | None = None
+        tasks: list[asyncio.Task[None]] = []
         try:
             await call.write(context_pb2.PresenceRequest(open=opening))
-            speaker = asyncio.create_task(self._send_states(call))
+            tasks += map(asyncio.create_task, (self._send_states(call), self._watch_node(endpoint, call)))
             is_first = True
             while True:
                 response = await call.read()
@@ -180,13 +189,19 @@ class Presence:
         except asyncio.CancelledError:
             self._calls.raise_if_closed(writes=False)
             task = asyncio.current_task()
-            if task is not None and not task.cancelling():  # `_send_states` cancelled the stream
-                raise AttemptError(Failure(Unavailable("a new writer id is in use"))) from None
+            if task is not None and not task.cancelling():  # one of the tasks cancelled the stream
+                raise AttemptError(Failure(Unavailable("a new writer id or another node is in use"))) from None
             raise
         finally:
             call.cancel()
-            if speaker is not None:
-                await cancel_and_wait(speaker)
+            for each in tasks:
+                each.cancel()
+            for each in tasks:
+                await cancel_and_wait(each)
+
+    async def _watch_node(self, endpoint: Endpoint, call: Call) -> None:
+        await self._contacts.until_better_node(endpoint)
+        call.cancel()
 
     async def _send_states(self, call: Call) -> None:
         """Send this client's state when it changes, and every `HEARTBEAT_S`."""
@@ -222,13 +237,30 @@ class Presence:
         self._wake()
 
     def _end(self, error: TallystickError) -> None:
-        self._error = error
+        self._error = self._error or error
         self._joined.set()
         self._wake()
 
     def _wake(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
+
+
+class ReplicaPresence(Presence):
+    """The presence data of an open context, with the methods that only `Context` uses."""
+
+    @property
+    def last_clock(self) -> int:
+        """Number of the last state that was published."""
+        return self._clock
+
+    def continue_after(self, clock: int) -> None:
+        """Number the states after those of an earlier replica with the same writer id."""
+        self._clock += clock and clock + 1  # the node has numbered the removal of the last state too
+
+    def end(self, error: TallystickError) -> None:
+        """Raise this error from running iterators and all further calls."""
+        self._end(error)
 
 
 def _decode_or_none(text: bytes) -> JSON:

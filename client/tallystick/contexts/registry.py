@@ -18,6 +18,7 @@ from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick.agents.log_reader import PAGE
 from tallystick.contexts import node_records
+from tallystick.contexts.leader_contact import LeaderContacts
 from tallystick.errors import AlreadyExists, Reason
 from tallystick.v1 import common_pb2, context_pb2
 
@@ -34,6 +35,7 @@ class Contexts:
         self._actor = actor
         self._consistency = consistency
         self._deleted: dict[bytes, None] = {}  # guids, oldest first
+        self.contacts = LeaderContacts(calls)
 
     async def list(
         self, prefix: str, consistency: Consistency | None, timeout_s: float | None

@@ -86,6 +86,7 @@ class Subscribers:
         self._queues: list[Queue] = []
         self._waiting: deque[Sequence[Change]] = deque()
         self._rounds = 0
+        self._error: TallystickError | None = None
 
     def add(self, callback: Callable[[Sequence[Change]], None]) -> Callable[[], None]:
         """Call the function with the changes of each edit. Return a function that unsubscribes it."""
@@ -108,6 +109,7 @@ class Subscribers:
     def open_queue(self) -> Queue:
         """Add and return a queue for `iterate`."""
         queue = Queue()
+        queue.error = self._error
         self._queues.append(queue)
         return queue
 
@@ -142,6 +144,7 @@ class Subscribers:
             )
 
     def end(self, error: TallystickError) -> None:
-        """End all iterators with this error, after the changes in their queues."""
+        """End all iterators, also later ones, after the changes in their queues. The first error counts."""
+        self._error = self._error or error
         for queue in self._queues:
-            queue.end(error)
+            queue.end(self._error)

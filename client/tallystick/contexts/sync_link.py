@@ -8,6 +8,8 @@
 - A new replica starts only at a node that has applied all changes of contexts that this client knows: another node may
   still have a deleted document of the same name. Later any node will do, since editing needs no majority.
 - Before a stream resumes, the link checks whether another replica used this one's writer ids (`WriterReuseDetector`).
+- After it has resumed, the node gets what the cluster has lost of this replica's document (`Resender`).
+- A stream leaves a node that has no contact with the leader, if another node has (`LeaderContacts`).
 - A refused stream closes the context, except for temporary refusals and a missing context, which is created.
 """
 
@@ -25,10 +27,12 @@ from tallystick._rpc.cancellation import cancel_and_wait
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Failure, wait_s
 from tallystick.contexts.full_resync import FullResync
+from tallystick.contexts.leader_contact import Contact
 from tallystick.contexts.lib0 import read_state_vector
 from tallystick.contexts.receive import UpdateReceiver
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.replica_state import ReplicaState
+from tallystick.contexts.resend import Resender
 from tallystick.contexts.send import PASSING, ReopenStream, UpdateSender
 from tallystick.contexts.store import Store
 from tallystick.contexts.sync_status import SyncStatus
@@ -36,7 +40,7 @@ from tallystick.contexts.sync_stream import OPEN_S, Stream
 from tallystick.contexts.wanted_schema import WantedSchema
 from tallystick.contexts.writer_ids import WriterIdClient, WriterIdPool
 from tallystick.contexts.writer_reuse import WriterReuseDetector
-from tallystick.errors import Corrupt, NotFound, Reason, TallystickError, Unavailable, Undecided
+from tallystick.errors import Conflict, Corrupt, NotFound, Reason, TallystickError, Unavailable, Undecided
 from tallystick.v1 import context_pb2
 
 
@@ -79,24 +83,34 @@ class SyncLink:
     ) -> None:
         self._calls, self._contexts = calls, contexts
         self._origin, self._state, self._store = origin, holding, store
-        self._incarnation = bytes.fromhex(calls.outside.new_key())
+        self._stream: Stream | None = None
         self._new_guid = bytes.fromhex(calls.outside.new_key())
         self._is_created = False
         self.standing = SyncStatus(origin.after)
-        self.supply = WriterIdPool(calls, writers, holding, store, self.standing)
+        self.supply = WriterIdPool(calls, writers, origin.ref.name, holding, store, self.standing)
         self.schema = WantedSchema(origin.ref.name, origin.schema, holding)
-        self._reuse = WriterReuseDetector(holding, store)
+        self._reuse = WriterReuseDetector(holding, store, self.supply)
 
-    async def run(self) -> None:
-        """Synchronize until cancelled or refused permanently."""
+    async def run(self) -> TallystickError:
+        """Synchronize until the context is refused permanently or the client is closed, and return that error."""
         supply = asyncio.create_task(self.supply.run())
         try:
-            while self._state.error is None:
+            while self._state.error is None and not self._calls.closed:
                 await self._once()
         except TallystickError as error:
             self._state.end(error)
         finally:
             await cancel_and_wait(supply)
+        return self._state.error or Unavailable("the client is closed", reason=Reason.STOPPING)
+
+    async def seek_majority(self) -> bool:
+        """Return whether a node with a leader is in reach. Move the stream there at once if its node has none."""
+        stream = self._stream
+        endpoint = stream.endpoint if stream is not None else self._calls.endpoints.for_any(self._calls.outside.clock())
+        contact = await self._contexts.contacts.check(endpoint)
+        if contact is Contact.BETTER_NODE and stream is not None:
+            _leave(stream)
+        return contact is not Contact.NO_MAJORITY
 
     async def _once(self) -> None:
         """Run one stream, and handle its end."""
@@ -104,8 +118,8 @@ class SyncLink:
         endpoint = calls.endpoints.for_any(calls.outside.clock())
         try:
             calls.check_open()
-            async with Stream(calls, endpoint) as stream:
-                await self._talk(stream)
+            async with Stream(calls, endpoint) as self._stream:
+                await self._talk(self._stream)
         except ReopenStream:
             return
         except AttemptError as attempt:
@@ -117,7 +131,7 @@ class SyncLink:
             standing.exchange = standing.exchange or FullResync()
             await self._on_failure(Failure(error))
         finally:
-            standing.is_online = False
+            standing.is_online, self._stream = False, None
 
     async def _on_failure(self, failure: Failure) -> None:
         self.standing.is_online, self.standing.failure = False, failure.error
@@ -133,6 +147,9 @@ class SyncLink:
 
     async def _on_refused(self, error: TallystickError) -> None:
         """Handle a refused stream: create a missing context, retry temporary refusals, else close the context."""
+        if error.reason is Reason.EPOCH_CONFLICT and 0 < int(error.metadata.get("epoch", 0)) < self._state.epoch:
+            self._state.end(self._ahead_of_cluster(error))  # the node has asked a majority, so waiting won't help
+            return
         if error.reason not in (*PASSING, Reason.CONTEXT_NOT_FOUND):
             self._state.end(error)
             return
@@ -146,6 +163,16 @@ class SyncLink:
         except TallystickError as refused:
             self._state.end(refused)
         await self._pause()
+
+    def _ahead_of_cluster(self, error: TallystickError) -> Conflict:
+        path = self._store.path
+        remedy = "open the context again" if path is None else f"move or delete {path.absolute()}, and open it again"
+        return Conflict(
+            f"{error.message}: the cluster was restored to a time before a compaction that this replica has seen, so "
+            f"their edits can't be merged. Save what you need from `to_json()`, then {remedy}",
+            reason=Reason.EPOCH_CONFLICT,
+            metadata=error.metadata if path is None else {**error.metadata, "store": str(path.absolute())},
+        )
 
     def _name_local_copy(self, gone: NotFound) -> NotFound:
         """Add the file of a deleted document to the error. It is not removed: it may be the last copy."""
@@ -190,6 +217,7 @@ class SyncLink:
         first = await stream.read(OPEN_S + (self._calls.timeout_s if standing.after is not None else 0))
         info = self._on_opened(stream.endpoint, first)
         if is_whole:
+            self.supply.expect(info.guid, info.epoch)
             await receiving.replace_document(info, self.supply)
         else:
             await self._check_reuse(info, first.opened.cursor)
@@ -197,16 +225,31 @@ class SyncLink:
                 sending.on_new_epoch()
         self._take_schema(info, has_asked=bool(opening.new_roots))
         holding.outbox.restart()
-        sender = asyncio.create_task(sending.run())
+        watching = self._watch_node(stream, first.opened.header.age_ms)
+        tasks = [asyncio.create_task(sending.run()), asyncio.create_task(watching)]
+        if not is_whole:
+            tasks.append(asyncio.create_task(self._resend(stream.endpoint)))
         try:
             while True:
                 await self._take(await stream.read(), receiving, sending)
         finally:
-            await cancel_and_wait(sender)
+            for task in tasks:
+                task.cancel()
+            for task in tasks:
+                await cancel_and_wait(task)
+
+    async def _watch_node(self, stream: Stream, age_ms: int) -> None:
+        await self._contexts.contacts.until_better_node(stream.endpoint, age_ms)
+        _leave(stream)
+
+    async def _resend(self, endpoint: Endpoint) -> None:
+        origin = self._origin
+        opening = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
+        await Resender(self._calls, opening, self._state, self.standing, self._reuse).run(endpoint)
 
     def _open_message(self, *, is_whole: bool) -> context_pb2.SyncOpen:
         holding, origin, after = self._state, self._origin, self.standing.after
-        message = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self._incarnation)
+        message = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
         if not is_whole:
             message.guid, message.epoch = holding.guid, holding.epoch
             message.state_vector = holding.replica.state_vector()
@@ -248,7 +291,7 @@ class SyncLink:
         reused = self._reuse.find_reused(read_state_vector(cursor.state_vector))
         if reused:
             is_moved = info.epoch != self._state.epoch
-            self.standing.exchange = await self._reuse.leave(reused, self.supply, is_moved=is_moved)
+            self.standing.exchange = await self._reuse.leave(reused, is_moved=is_moved)
             raise ReopenStream
 
     async def _take(self, response: context_pb2.SyncResponse, receiving: UpdateReceiver, sending: UpdateSender) -> None:
@@ -265,3 +308,7 @@ class SyncLink:
                 sending.on_new_epoch()
             case _:
                 return
+
+
+def _leave(stream: Stream) -> None:
+    stream.break_off(f"{stream.endpoint.address} has no contact with the leader")

@@ -19,6 +19,7 @@ class SyncStatus:
         cursor: what the replica contains, as last reported by a node.
         exchange: set if the full document must be fetched.
         failure: why no node is connected.
+        resend_failure: why the cluster did not accept edits that it had lost; see `resend.py`.
         failures: number of failed connections in a row.
         is_online: a node is connected, and the replica has caught up with it.
         has_caught_up: the replica has caught up at least once.
@@ -30,6 +31,7 @@ class SyncStatus:
     cursor: Cursor | None = None
     exchange: FullResync | None = None
     failure: TallystickError | None = None
+    resend_failure: TallystickError | None = None
     failures: int = 0
     is_online: bool = False
     has_caught_up: bool = False

@@ -66,6 +66,7 @@ class UnsentEdits:
         self._merges_at = MERGE_FROM
         self.local_id = 0
         self.made_id = 0
+        self._sent_id = 0  # of the newest edit that was sent on any stream
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -82,8 +83,13 @@ class UnsentEdits:
 
     @property
     def unreceived(self) -> int:
-        """Number of edits that no node has stored."""
+        """Number of edits that no node has acknowledged."""
         return sum(row.level < AckLevel.LOCAL for row in self._rows)
+
+    @property
+    def undecided(self) -> int:
+        """Number of edits that were sent without an answer, so that a node may have stored them."""
+        return sum(row.level < AckLevel.LOCAL and row.id <= self._sent_id for row in self._rows)
 
     @property
     def quorum_id(self) -> int:
@@ -141,8 +147,13 @@ class UnsentEdits:
             rows.append(self._unsent.popleft())
         group = EditGroup(self._next, tuple(rows), _merge_updates(rows), now_s)
         self._next += 1
+        self._sent_id = max(self._sent_id, group.last_id)
         self._sent.append(group)
         return group
+
+    def mark_all_sent(self) -> None:
+        """Record that all edits were sent in another way than as groups, so that a node may have them."""
+        self._sent_id = self.made_id
 
     def oldest_unacknowledged_s(self) -> float | None:
         """Return when the oldest unacknowledged group was sent, or None."""

@@ -1,6 +1,9 @@
 """Writer ids of replicas.
 
-- Every replica writes under its own id, and gets a new one with each start and each replaced document.
+- Every open replica writes under its own id, and gets a new one with each replaced document.
+- A client keeps the id of a replica that is closed once a majority has all its edits. The next replica of that context
+  continues under it, if its document has exactly those edits of the id. A document keeps a trace of every id, so a
+  program that opens it for each request would otherwise make it ever slower. Ids are never kept across processes.
 - Replicas draw their ids at random, as Yjs does, once a node has said that all nodes accept that. A durable store keeps
   this, so that a start without a node can draw one too.
 - Older nodes accept only ids that the cluster has assigned, in blocks and never twice. Then a durable store keeps spare
@@ -11,7 +14,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass
+from os import getpid
 from typing import Final
 
 import pycrdt
@@ -33,6 +38,33 @@ FIRST_DRAWN: Final = 2**36
 DRAWN_END: Final = 2**41
 """The end of the drawn ids, which is excluded. Restored clusters assign higher ones. Long ids would make documents
 larger."""
+KEPT_WRITERS: Final = 10_000
+"""Number of ids of closed replicas that a client keeps; those of the contexts that were closed first are dropped."""
+SUSPENDED_S: Final = 5.0
+"""How far the wall clock may move against the steady one before kept ids are dropped. It does when a machine resumes
+from a snapshot, whose other copies have the same ids."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeptWriter:
+    """The writer id of a closed replica.
+
+    Attributes:
+        clock: number of items that were written under it.
+        incarnation: lets the next stream take the id over, if the node has not noticed the end of the last one yet.
+        presence_clock: clock of the last presence data under this id.
+        pid: of the process, since a fork would have the same id.
+        boot_unix_s: the wall clock minus the steady one.
+    """
+
+    guid: bytes
+    epoch: int
+    writer: int
+    clock: int
+    incarnation: bytes
+    presence_clock: int
+    pid: int
+    boot_unix_s: float
 
 
 def is_drawn(writer: int) -> bool:
@@ -60,6 +92,26 @@ class WriterIdClient:
         self._namespace, self._actor = namespace, actor
         self._free: deque[int] = deque()
         self._asking = asyncio.Lock()
+        self._kept: dict[str, list[KeptWriter]] = {}
+        self._kept_count = 0
+
+    def keep(self, name: str, kept: KeptWriter) -> None:
+        """Keep the id of a closed replica for the next one of this context."""
+        self._kept[name] = [*self._kept.pop(name, ()), kept]
+        self._kept_count += 1
+        if self._kept_count > KEPT_WRITERS:
+            self._kept_count -= len(self._kept.pop(next(iter(self._kept))))
+
+    def take_kept(self, name: str) -> KeptWriter | None:
+        """Remove and return an id that a closed replica of this context had; None if there is none."""
+        if name not in self._kept:
+            return None
+        kept = self._kept[name].pop()
+        self._kept_count -= 1
+        if not self._kept[name]:
+            del self._kept[name]
+        is_copy = kept.pid != getpid() or abs(_boot_unix_s(self._calls) - kept.boot_unix_s) > SUSPENDED_S
+        return None if is_copy else kept
 
     async def take(self, *, timeout_s: float | None = None) -> int:
         """Return an unused writer id.
@@ -76,6 +128,8 @@ class WriterIdClient:
     def drop(self) -> None:
         """Discard the ids in memory, since this process may run from an old copy and another may have used them."""
         self._free.clear()
+        self._kept.clear()
+        self._kept_count = 0
 
     async def _ask(self, timeout_s: float | None) -> None:
         request = context_pb2.AllocateWritersRequest(namespace=self._namespace, actor=self._actor, count=WRITERS_ASKED)
@@ -89,19 +143,88 @@ class WriterIdClient:
 class WriterIdPool:
     """Writer ids of one replica, and the spares in its store.
 
+    Args:
+        name: name of the context.
+
     Attributes:
         has_spares: the store has all its spares.
+        incarnation: identifies the replica's streams to the nodes.
+        continued: the id that was taken over from a closed replica, if any, with its clock at that time.
+        presence_clock: clock of the last presence data under that id.
     """
 
     def __init__(
-        self, calls: Calls, writers: WriterIdClient, holding: ReplicaState, store: Store, standing: SyncStatus
+        self,
+        calls: Calls,
+        writers: WriterIdClient,
+        name: str,
+        holding: ReplicaState,
+        store: Store,
+        standing: SyncStatus,
     ) -> None:
         self._calls, self._writers, self._holding = calls, writers, holding
         self._store, self._standing = store, standing
+        self._name = name
+        self._kept: KeptWriter | None = None
         self.has_spares = False
+        self.incarnation = bytes.fromhex(calls.outside.new_key())
+        self.continued: dict[int, int] = {}
+        self.presence_clock = 0
 
-    async def first(self, kept: StoredReplica) -> int | None:
-        """Return an id for the content of the store, without asking a node; None if there is none."""
+    async def open(self, stored: StoredReplica) -> None:
+        """Load the content of the store, if it has any, and give it an id without asking a node.
+
+        Raises:
+            Corrupt: the content can't be applied.
+        """
+        kept = self._writers.take_kept(self._name)
+        if kept is not None:
+            self.incarnation, self.presence_clock = kept.incarnation, kept.presence_clock
+        if not stored.guid:
+            self._kept = kept
+            return
+        holding = self._holding
+        if kept is None or not stored.takes_drawn_writers:
+            holding.load(stored, await self._first(stored))
+            return
+        self._standing.takes_drawn_writers = True
+        holding.load(stored, kept.writer)
+        if not self._continues(kept, stored.guid, stored.epoch, read_state_vector(holding.replica.state_vector())):
+            holding.take_writer(await self._first(stored))
+
+    def expect(self, guid: bytes, epoch: int) -> None:
+        """Record which document the next call of `fresh` is for."""
+        if self._kept is not None and (self._kept.guid, self._kept.epoch) != (guid, epoch):
+            self._kept = None
+
+    def close(self, presence_clock: int) -> None:
+        """Keep the replica's id for the next one of this client, if a majority has everything written under it."""
+        holding, replica = self._holding, self._holding.replica
+        is_settled = not (len(holding.outbox) or holding.is_moving or replica.is_editing or replica.is_broken)
+        if not is_settled or self._standing.exchange is not None or holding.error is not None:
+            return
+        if replica.has_writer and is_drawn(replica.writer):
+            clock = read_state_vector(replica.state_vector()).get(replica.writer, 0)
+            kept = KeptWriter(
+                guid=holding.guid,
+                epoch=holding.epoch,
+                writer=replica.writer,
+                clock=clock,
+                incarnation=self.incarnation,
+                presence_clock=presence_clock,
+                pid=getpid(),
+                boot_unix_s=_boot_unix_s(self._calls),
+            )
+            self._writers.keep(self._name, kept)
+
+    def _continues(self, kept: KeptWriter, guid: bytes, epoch: int, known: Mapping[int, int]) -> bool:
+        """Take over a kept id if the document has exactly its edits. With fewer, clocks would be used twice."""
+        if (guid, epoch, known.get(kept.writer, 0)) != (kept.guid, kept.epoch, kept.clock):
+            return False
+        self.continued = {kept.writer: kept.clock}
+        return True
+
+    async def _first(self, kept: StoredReplica) -> int | None:
         if not kept.takes_drawn_writers:
             return await self._store.take_spare()
         self._standing.takes_drawn_writers = True
@@ -109,16 +232,19 @@ class WriterIdPool:
             known = read_state_vector(pycrdt.get_state(kept.base)) if kept.base else {}
         return draw(self._calls.outside.new_key, known.keys() | {row.writer for row in kept.rows})
 
-    async def fresh(self, known: Container[int], *, is_needed: bool) -> int | None:
+    async def fresh(self, known: Mapping[int, int], *, is_needed: bool) -> int | None:
         """Return an id for a document that is about to be replaced, or None if no majority answers and none is needed.
 
         Args:
-            known: ids in the document.
+            known: state vector of the document.
 
         Raises:
             Unavailable, Undecided: there is none, and one is needed.
         """
+        kept, self._kept = self._kept, None
         if self._standing.takes_drawn_writers:
+            if kept is not None and self._continues(kept, kept.guid, kept.epoch, known):
+                return kept.writer
             return draw(self._calls.outside.new_key, known)
         try:
             return await self._writers.take()
@@ -158,3 +284,7 @@ class WriterIdPool:
                 return
             else:
                 return
+
+
+def _boot_unix_s(calls: Calls) -> float:
+    return calls.outside.unix_ms() / 1000 - calls.outside.clock()

@@ -29,8 +29,8 @@ from tallystick.errors import Conflict, Reason
 class WriterReuseDetector:
     """Detects reused writer ids of one replica."""
 
-    def __init__(self, holding: ReplicaState, store: Store) -> None:
-        self._holding, self._store = holding, store
+    def __init__(self, holding: ReplicaState, store: Store, supply: WriterIdPool) -> None:
+        self._holding, self._store, self._supply = holding, store, supply
         self._sent: dict[int, int] = {}
 
     async def sends(self, writer: int) -> None:
@@ -50,9 +50,10 @@ class WriterReuseDetector:
         ours = {row.writer for row in holding.outbox.rows if not is_drawn(row.writer)} - holding.sent_before
         if holding.replica.has_writer:
             ours.add(holding.replica.writer)
-        return frozenset(writer for writer in ours if held.get(writer, 0) > self._sent.get(writer, 0))
+        sent = self._supply.continued | self._sent
+        return frozenset(writer for writer in ours if held.get(writer, 0) > sent.get(writer, 0))
 
-    async def leave(self, reused: frozenset[int], supply: WriterIdPool, *, is_moved: bool) -> FullResync:
+    async def leave(self, reused: frozenset[int], *, is_moved: bool) -> FullResync:
         """Return a resync that reapplies all edits from the first one with a reused id on, under a new id.
 
         Edits that the store can't separate from its base any more are refused (`WRITER_IN_USE`).
@@ -60,7 +61,7 @@ class WriterReuseDetector:
         Args:
             is_moved: the node has a later generation, so all unsent edits are reapplied.
         """
-        await supply.drop()
+        await self._supply.drop()
         kept = await self._store.history()
         holding = self._holding
         guilty = (row.first_id or row.id for row in holding.outbox.rows if is_moved or row.writer in reused)

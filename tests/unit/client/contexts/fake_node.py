@@ -33,6 +33,7 @@ class Shared:
 
     Attributes:
         refuses: causes whose edits are refused, and why.
+        refuses_streams: why new streams are refused.
         acks: the levels that are acknowledged.
         takes_drawn_writers: whether replicas may draw their writer ids.
     """
@@ -45,6 +46,7 @@ class Shared:
     exists: bool = True
     takes_drawn_writers: bool = False
     refuses: dict[str, Reason] = field(default_factory=dict)
+    refuses_streams: Reason | None = None
     refusal: Reason = Reason.MALFORMED_UPDATE
     refuses_if: Callable[[context_pb2.SyncUpdate], bool] | None = None
     acks: tuple[int, ...] = (context_pb2.ACK_LEVEL_LOCAL, context_pb2.ACK_LEVEL_QUORUM)
@@ -145,6 +147,8 @@ class Node(context_pb2_grpc.ContextServiceServicer):
         incoming = aiter(requests)
         opening = (await anext(incoming)).open
         shared.opened.append(opening)
+        if shared.refuses_streams is not None:
+            await abort(context, shared.refuses_streams, {"epoch": str(shared.epoch)})  # type: ignore[arg-type]
         if not shared.exists:
             await abort(context, Reason.CONTEXT_NOT_FOUND)  # type: ignore[arg-type]
         yield context_pb2.SyncResponse(

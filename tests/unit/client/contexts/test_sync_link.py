@@ -10,8 +10,8 @@ from pathlib import Path
 import pycrdt
 import pytest
 
-from tallystick import Client, Context, Invalid, NotFound, Reason, Unavailable
-from tallystick.contexts import Change, Refusal, store
+from tallystick import Client, Context, Invalid, NotFound, Reason, Refused, Unavailable
+from tallystick.contexts import Change, Refusal, resend, store
 from tallystick.contexts import context as context_module
 from tallystick.v1 import context_pb2
 from tests.unit.client.contexts.fake_node import DEADLINE_S, Shared, served
@@ -407,7 +407,7 @@ async def test_flush_beside_another_task_s_transaction_waits_for_its_end(shared:
 
 
 @pytest.mark.parametrize("raises", [False, True])
-async def test_edits_that_no_node_received_are_not_lost_silently(
+async def test_edits_that_no_node_acknowledged_are_not_lost_silently(
     shared: Shared, caplog: pytest.LogCaptureFixture, *, raises: bool
 ) -> None:
     shared.acks = ()
@@ -418,7 +418,7 @@ async def test_edits_that_no_node_received_are_not_lost_silently(
                 if raises:
                     raise OSError
         said = caplog.text if raises else str(raised.value)
-        assert "1 edits of 'plan' are lost" in said
+        assert "1 edits of 'plan' may or may not be stored" in said
 
 
 @pytest.mark.parametrize("is_heard", [False, True])
@@ -432,3 +432,39 @@ async def test_a_refused_edit_that_nobody_heard_of_is_raised_at_the_end(
                 plan.on_refused(lambda _: None)
             with plan.transaction("bad"):
                 plan.map("tasks")["a"] = 1
+
+
+@pytest.mark.parametrize("reason", [Reason.DENIED, Reason.UNAUTHENTICATED, Reason.EPOCH_CONFLICT])
+async def test_changes_end_when_the_node_refuses_the_replica_for_good(
+    shared: Shared, client: Client, reason: Reason
+) -> None:
+    shared.epoch = 2
+    async with client.context("plan") as plan:
+        changes = plan.changes()
+        plan.map("tasks")["a"] = 1
+        await plan.flush()
+        shared.epoch, shared.refuses_streams = 1, reason  # as after a restore to a time before the compaction
+        shared.break_streams()
+        async with asyncio.timeout(DEADLINE_S):
+            assert isinstance(await anext(changes), Change)
+            with pytest.raises(Refused) as raised:
+                await anext(changes)
+        assert raised.value.reason is reason
+
+
+async def test_flush_says_why_if_an_older_node_does_not_take_back_what_it_lost(
+    shared: Shared, client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(resend, "RESEND_AFTER_S", 0.01)
+    shared.refuses[resend.RESENT_CAUSE] = Reason.FOREIGN_WRITER
+    async with client.context("plan") as plan:
+        plan.map("tasks")["a"] = 1
+        await plan.flush()
+        shared.doc, shared.acks = pycrdt.Doc(), ()
+        shared.break_streams()
+        await until(lambda: "did not accept them" in caplog.text)
+        plan.map("tasks")["b"] = 2
+        with pytest.raises(Unavailable, match="lacks earlier edits"):
+            await plan.flush(timeout_s=0.05)
+        shared.acks = (context_pb2.ACK_LEVEL_LOCAL, context_pb2.ACK_LEVEL_QUORUM)
+        shared.break_streams()

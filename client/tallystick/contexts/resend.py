@@ -1,0 +1,245 @@
+"""Gives a node the edits that the replica has and the cluster has lost, for example by a restore from a backup.
+
+- Such edits are not in the outbox: a majority has acknowledged them, or they are those of other replicas. Later edits
+  refer to them, so no node could merge those either.
+- The check waits `RESEND_AFTER_S`. A node that is only behind has caught up with its peers by then, which also send it
+  the authors. Edits that are sent from here are recorded under this replica's actor.
+- It uses a stream of its own, since the node holds back the replica's stream at the first edit that it can't merge.
+- What is missing is one update, with edits of any writers. It is sent in fragments with the writer id 0 and
+  `RESENT_CAUSE`, and an empty fragment ends it. Older nodes refuse that id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+import pycrdt
+
+from tallystick._rpc.calls import AttemptError, Calls
+from tallystick._rpc.endpoint import Endpoint
+from tallystick.contexts.lib0 import Reader, covers, read_state_vector
+from tallystick.contexts.limits import DOCUMENT_BYTES, UPDATE_BYTES
+from tallystick.contexts.replica_state import ReplicaState
+from tallystick.contexts.sync_status import SyncStatus
+from tallystick.contexts.sync_stream import OPEN_S, Stream
+from tallystick.contexts.typed_document import convert_panics
+from tallystick.contexts.writer_reuse import WriterReuseDetector
+from tallystick.errors import Corrupt, TallystickError, Unavailable, error_for
+from tallystick.v1 import context_pb2
+
+logger: Final = logging.getLogger(__name__)
+
+RESEND_AFTER_S: Final = 3.0
+"""Time after a stream has resumed at which the node's document is compared with the replica."""
+RESEND_AGAIN_S: Final = 60.0
+"""Longest time between two attempts. It doubles after each one that fails."""
+MERGE_S: Final = 30.0
+"""How long a node may take to merge what was missing."""
+
+RESENT_CAUSE: Final = "resent"
+
+_Ranges: TypeAlias = list[tuple[int, int]]
+_Deletions: TypeAlias = dict[int, _Ranges]
+
+
+@dataclass(frozen=True, slots=True)
+class _Held:
+    """What the replica had at one moment.
+
+    Attributes:
+        deletions: an update that has only its deletions.
+        pending: the updates in its outbox, with their writer ids.
+    """
+
+    state_vector: bytes
+    deletions: bytes
+    pending: Sequence[tuple[int, bytes]]
+
+
+class Resender:
+    """Compares one replica with the node of its stream, and sends what the node lacks.
+
+    Args:
+        opening: first message of the streams, without the fields that describe the replica's document.
+        reuse: records under which writer ids edits are sent.
+    """
+
+    def __init__(
+        self,
+        calls: Calls,
+        opening: context_pb2.SyncOpen,
+        state: ReplicaState,
+        standing: SyncStatus,
+        reuse: WriterReuseDetector,
+    ) -> None:
+        self._calls, self._opening, self._state, self._standing = calls, opening, state, standing
+        self._reuse = reuse
+
+    async def run(self, endpoint: Endpoint) -> None:
+        """Return once the node lacks nothing but the edits in the outbox. A failure is recorded and tried again."""
+        pause_s = RESEND_AFTER_S
+        while True:
+            await asyncio.sleep(pause_s)
+            try:
+                if await self._attempt(endpoint):
+                    self._standing.resend_failure = None
+                    return
+            except (
+                AttemptError,
+                Corrupt,
+                Unavailable,
+            ) as error:  # the replica's own stream deals with a node that fails
+                logger.debug("could not compare %r with its node: %s", self._opening.context.name, error)
+            pause_s = min(2 * pause_s, RESEND_AGAIN_S)
+
+    async def _attempt(self, endpoint: Endpoint) -> bool:
+        """Return whether the node has everything now."""
+        state = self._state
+        held = await self._held()  # first, so that the node's answer covers all that it has acknowledged until now
+        if held is None:
+            return False
+        opening = context_pb2.SyncOpen(guid=state.guid, epoch=state.epoch, state_vector=held.state_vector)
+        opening.MergeFrom(self._opening)
+        async with Stream(self._calls, endpoint) as stream:
+            await stream.send(context_pb2.SyncRequest(open=opening))
+            answer = await _read_difference(stream)
+            if answer is None:
+                return False
+            difference, theirs = answer
+            if not _lacks_items(held, theirs):
+                if not covers(read_state_vector(theirs), read_state_vector(held.state_vector)):
+                    return False  # edits in the outbox may have deleted values by replacing them: compare later
+                if not _lacks_deletions(held, _only_deletions(difference, theirs)):
+                    return True
+            update = await self._missing(theirs)
+            return update is not None and await self._send(stream, update, opening.epoch)
+
+    async def _missing(self, theirs: bytes) -> bytes | None:
+        """Return all that a node with this state vector lacks; None if the document is about to be replaced.
+
+        That includes the edits in the outbox, since those of other replicas may refer to them.
+        """
+        if (held := await self._held()) is None:
+            return None
+        update = self._state.replica.doc.get_update(theirs or b"\x00")
+        self._state.outbox.mark_all_sent()
+        for writer in dict.fromkeys(writer for writer, _ in held.pending):
+            await self._reuse.sends(writer)
+        return update
+
+    async def _held(self) -> _Held | None:
+        """Return what the replica has; None if its document is about to be replaced."""
+        state, standing = self._state, self._standing
+        while state.replica.is_editing:
+            await state.replica.ended.wait()
+        if standing.exchange is not None or standing.is_draining or state.is_moving or state.replica.is_broken:
+            return None
+        vector = state.replica.state_vector()
+        pending = [(row.writer, row.update) for row in state.outbox.rows]
+        return _Held(vector, state.replica.doc.get_update(vector), pending)
+
+    async def _send(self, stream: Stream, update: bytes, epoch: int) -> bool:
+        fragments = [update[start : start + UPDATE_BYTES] for start in range(0, len(update), UPDATE_BYTES)]
+        try:
+            for number, fragment in enumerate([*fragments, b""], 1):
+                message = context_pb2.SyncUpdate(number=number, update=fragment, cause=RESENT_CAUSE, epoch=epoch)
+                message.time_unix_ms = self._calls.outside.unix_ms()
+                await stream.send(context_pb2.SyncRequest(update=message))
+            while not (response := await stream.read(MERGE_S)).HasField("ack"):
+                if response.HasField("refused"):
+                    error = response.refused.error
+                    self._on_failure(error_for(error.reason, error.message, error.metadata))
+                    return False
+        except AttemptError as attempt:
+            self._on_failure(attempt.failure.error)
+            return False
+        logger.warning(
+            "%s lacked edits of the context %r, as it does after a restore; the local copy has supplied them",
+            stream.endpoint.address,
+            self._opening.context.name,
+        )
+        return True
+
+    def _on_failure(self, error: TallystickError) -> None:
+        if self._standing.resend_failure is None:
+            logger.warning(
+                "the cluster lacks edits of the context %r that the local copy has, and did not accept them; older "
+                "nodes never do. This is tried again: %s",
+                self._opening.context.name,
+                error,
+            )
+        self._standing.resend_failure = error
+
+
+async def _read_difference(stream: Stream) -> tuple[bytes, bytes] | None:
+    """Return the node's first update, which has all its deletions, and its state vector; None after a compaction."""
+    data = bytearray()
+    while len(data) <= DOCUMENT_BYTES:
+        response = await stream.read(OPEN_S)
+        if response.HasField("moved"):
+            return None
+        data += response.part.data
+        if response.part.is_last:
+            return bytes(data), response.part.cursor.state_vector
+    raise Corrupt("the node sent an incomplete update")
+
+
+def _lacks_items(held: _Held, theirs: bytes) -> bool:
+    """Return whether a node with this state vector lacks items that the outbox won't bring."""
+    wanted = read_state_vector(held.state_vector)
+    for writer, update in held.pending:
+        reader = Reader(update)
+        if reader.uint():  # it has items of one writer: their number, the writer id, and the first clock
+            reader.uint(), reader.uint()
+            wanted[writer] = min(wanted.get(writer, 0), reader.uint())
+    return not covers(read_state_vector(theirs), wanted)
+
+
+def _lacks_deletions(held: _Held, theirs: bytes) -> bool:
+    """Return whether a node with these deletions lacks some that the outbox won't bring."""
+    if held.deletions == theirs:
+        return False
+    known = _read_deletions([theirs, *(_only_deletions(update, held.state_vector) for _, update in held.pending)])
+    for writer, ranges in _read_deletions([held.deletions]).items():
+        others = known.get(writer, [])
+        for start, end in ranges:
+            place = bisect_right(others, start, key=lambda other: other[0]) - 1
+            if place < 0 or others[place][1] < end:
+                return True
+    return False
+
+
+def _only_deletions(update: bytes, state_vector: bytes) -> bytes:
+    """Return an update without its items, which the state vector covers. Raises `Corrupt` if pycrdt can't read it."""
+    with convert_panics():
+        return pycrdt.get_update(update or b"\x00\x00", state_vector or b"\x00")
+
+
+def _read_deletions(updates: Iterable[bytes]) -> _Deletions:
+    """Return the ids that updates without items delete: by writer, sorted ranges that don't touch each other."""
+    found: _Deletions = {}
+    for update in updates:
+        reader = Reader(update)
+        if reader.uint():
+            raise Corrupt("pycrdt returned items where only deletions were requested")
+        for _ in range(reader.uint()):
+            ranges = found.setdefault(reader.uint(), [])
+            for _ in range(reader.uint()):
+                start = reader.uint()
+                ranges.append((start, start + reader.uint()))
+    return {writer: _joined(ranges) for writer, ranges in found.items()}
+
+
+def _joined(ranges: _Ranges) -> _Ranges:
+    joined: _Ranges = []
+    for start, end in sorted(ranges):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(joined[-1][1], end)
+        else:
+            joined.append((start, end))
+    return joined
