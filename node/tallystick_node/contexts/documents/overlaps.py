@@ -3,6 +3,7 @@
 - A stored overlap holds only ids. Paths, values and authors are looked up when overlaps are listed.
 - Each node finds overlaps in its own merge order, so the same edits can have other numbers on other nodes.
 - The number of compared structs, remembered documents and stored overlaps is limited; some overlaps are not found.
+- Overlaps in the reserved root are not those of programs, and are never listed.
 - A page never splits the overlaps of one edit, since the next page is requested by number.
 """
 
@@ -22,8 +23,10 @@ from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.updates.decode import Update, decode
 from tallystick_node.contexts.updates.layout import Layout
 from tallystick_node.contexts.updates.lib0 import Id
-from tallystick_node.contexts.updates.overlaps import RecentEdits
+from tallystick_node.contexts.updates.overlaps import FOUND, Overlap, RecentEdits
+from tallystick_node.contexts.updates.positions import ElementPositions
 from tallystick_node.contexts.updates.read_values import value_at
+from tallystick_node.contexts.updates.removals import RESERVED, RecentReplacements, RecentTasks
 from tallystick_node.contexts.updates.state_vectors import StateVector
 
 
@@ -82,11 +85,26 @@ class LayoutCache:
 class _Remembered:
     """Recent structs of a document, and how many overlaps were found since old rows were deleted."""
 
-    __slots__ = ("found", "recent")
+    __slots__ = ("found", "recent", "replacements", "tasks")
 
     def __init__(self) -> None:
         self.recent = RecentEdits()
+        self.tasks = RecentTasks()
+        self.replacements = RecentReplacements()
         self.found = own.OVERLAPS_TRIMMED
+
+    def merge(
+        self, update: Update, known: StateVector, number: int, author: int | None, places: ElementPositions | None
+    ) -> list[Overlap]:
+        """Return the overlaps of an update, and remember it."""
+        found = [
+            *self.recent.merge(update, known, number=number, author=author),
+            *self.tasks.merge(update, known, number=number, places=places),
+            *self.replacements.merge(update, known, number=number),
+        ]
+        paired = {each.first for each in found if each.second is not None}
+        found = [each for each in found if each.second is not None or each.first not in paired]  # say it once
+        return [each for each in dict.fromkeys(found) if not self.tasks.is_reserved((each.second or each.first).struct)]
 
 
 class OverlapFinder:
@@ -96,7 +114,14 @@ class OverlapFinder:
         self._rows = rows
         self._documents: OrderedDict[int, _Remembered] = OrderedDict()
 
-    def compare_update(self, row: DocumentRow, update: Update, known: StateVector, author: int | None) -> None:
+    def compare_update(
+        self,
+        row: DocumentRow,
+        update: Update,
+        known: StateVector,
+        author: int | None,
+        places: ElementPositions | None = None,
+    ) -> None:
         """Compare a merged update with recent edits.
 
         Args:
@@ -104,12 +129,13 @@ class OverlapFinder:
             update: decoded with its structs.
             known: the state vector before the merge.
             author: writer of the update; None if there are several.
+            places: positions in the document after the merge, if they are known.
         """
         remembered = self._documents.pop(row.life, None) or _Remembered()
         self._documents[row.life] = remembered
         if len(self._documents) > own.OVERLAPS_DOCUMENTS:
             self._documents.popitem(last=False)
-        for turn, overlap in enumerate(remembered.recent.merge(update, known, number=row.number, author=author)):
+        for turn, overlap in enumerate(remembered.merge(update, known, row.number, author, places)[:FOUND]):
             first, second = overlap.first, overlap.second
             ids = (0, 0) if second is None else (second.struct.writer, second.struct.clock)
             self._rows.add_overlap(
@@ -139,10 +165,12 @@ class Overlaps:
         """Return a page of overlaps, oldest first. Raises RowDamaged, CrdtError, and as `DocumentCache.open`."""
         loaded = self._library.open(ContextId.of(asked.id))
         limit = min(asked.limit or own.HISTORY_PAGE, own.OVERLAPS_PAGE_AT_MOST)
-        page, more = _page(self._rows.overlaps(loaded.row.life, asked.after_number), limit)
-        response = context_pb2.ListOverlapsResponse(more=more)
-        if page:
-            response.overlaps.extend(self._describe_overlaps(loaded, page))
+        response, after_number = context_pb2.ListOverlapsResponse(more=True), asked.after_number
+        while response.more and not response.overlaps:  # clients take an empty page for the end
+            page, response.more = _page(self._rows.overlaps(loaded.row.life, after_number), limit)
+            if page:
+                response.overlaps.extend(self._describe_overlaps(loaded, page))
+                after_number = page[-1].number
         return response
 
     def _describe_overlaps(self, loaded: LoadedDocument, page: Sequence[OverlapRow]) -> Iterator[context_pb2.Overlap]:
@@ -153,6 +181,8 @@ class Overlaps:
         for row in page:
             first, second = Id(row.first_writer, row.first_clock), Id(row.second_writer, row.second_clock)
             path = layout.path(second if row.second_writer else first) if layout is not None else None
+            if path and path[0] == RESERVED:  # stored by an older version, or its root was not known then
+                continue
             yield context_pb2.Overlap(
                 number=row.number,
                 path=pointer(path) if path is not None else "",
