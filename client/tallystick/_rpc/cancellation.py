@@ -11,7 +11,7 @@ calls.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -72,3 +72,14 @@ async def cancel_and_wait(task: asyncio.Task[None]) -> None:
     await asyncio.wait((task,))
     if not task.cancelled():
         task.result()
+
+
+async def cancel_all(tasks: Sequence[asyncio.Task[None]]) -> None:
+    """Do the same for several tasks. All are cancelled, even if the caller is cancelled while it waits."""
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)
+    for task in tasks:
+        if not task.cancelled():
+            task.result()

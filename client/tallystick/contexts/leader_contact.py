@@ -1,7 +1,8 @@
 """Finds out whether the node of a context's stream is cut off from the majority, and which node to use instead.
 
 A node that is cut off, or was removed, still accepts edits, and its stream is as quiet as that of a document that
-nobody edits. So the client asks the node when it last had contact with a leader. All streams of a client share the answers.
+nobody edits. So the client asks the node when it last had contact with a leader. All streams of a client share the
+answers.
 """
 
 from __future__ import annotations

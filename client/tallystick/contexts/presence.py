@@ -19,7 +19,7 @@ import grpc
 
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.cancellation import cancel_and_wait, cancellations, raise_if_cancelled
+from tallystick._rpc.cancellation import cancel_all, cancel_and_wait, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, failure_of, wait_s
 from tallystick.contexts.leader_contact import LeaderContacts
@@ -194,10 +194,7 @@ class Presence:
             raise
         finally:
             call.cancel()
-            for each in tasks:
-                each.cancel()
-            for each in tasks:
-                await cancel_and_wait(each)
+            await cancel_all(tasks)
 
     async def _watch_node(self, endpoint: Endpoint, call: Call) -> None:
         await self._contacts.until_better_node(endpoint)

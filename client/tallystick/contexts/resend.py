@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
@@ -34,8 +34,9 @@ from tallystick.v1 import context_pb2
 
 logger: Final = logging.getLogger(__name__)
 
-RESEND_AFTER_S: Final = 3.0
-"""Time after a stream has resumed at which the node's document is compared with the replica."""
+RESEND_AFTER_S: Final = 5.0
+"""Time after a stream has resumed at which the node's document is compared with the replica. It is longer than
+`CHECK_EVERY_S`, so that replicas which leave a node together bring their own edits first."""
 RESEND_AGAIN_S: Final = 60.0
 """Longest time between two attempts. It doubles after each one that fails."""
 MERGE_S: Final = 30.0
@@ -79,12 +80,31 @@ class Resender:
     ) -> None:
         self._calls, self._opening, self._state, self._standing = calls, opening, state, standing
         self._reuse = reuse
+        self._is_due = asyncio.Event()
 
-    async def run(self, endpoint: Endpoint) -> None:
-        """Return once the node lacks nothing but the edits in the outbox. A failure is recorded and tried again."""
+    def on_resumed(self) -> None:
+        """Record that a stream has resumed, so that its node must be compared."""
+        self._is_due.set()
+
+    async def run(self, connected: Callable[[], Endpoint | None]) -> None:
+        """Compare and send until cancelled. That may outlast the replica's stream, which ends if nothing is merged.
+
+        Args:
+            connected: returns the endpoint of that stream.
+        """
+        while True:
+            await self._is_due.wait()
+            self._is_due.clear()
+            if (endpoint := connected()) is not None:
+                await self._complete(endpoint, connected)
+
+    async def _complete(self, endpoint: Endpoint, connected: Callable[[], Endpoint | None]) -> None:
+        """Return once the node lacks nothing but the edits in the outbox, or the replica has left it."""
         pause_s = RESEND_AFTER_S
         while True:
             await asyncio.sleep(pause_s)
+            if connected() is not endpoint:
+                return
             try:
                 if await self._attempt(endpoint):
                     self._standing.resend_failure = None
@@ -116,15 +136,15 @@ class Resender:
                     return False  # edits in the outbox may have deleted values by replacing them: compare later
                 if not _lacks_deletions(held, _only_deletions(difference, theirs)):
                     return True
-            update = await self._missing(theirs)
+            update = await self._missing(theirs, opening.epoch)
             return update is not None and await self._send(stream, update, opening.epoch)
 
-    async def _missing(self, theirs: bytes) -> bytes | None:
+    async def _missing(self, theirs: bytes, epoch: int) -> bytes | None:
         """Return all that a node with this state vector lacks; None if the document is about to be replaced.
 
         That includes the edits in the outbox, since those of other replicas may refer to them.
         """
-        if (held := await self._held()) is None:
+        if (held := await self._held()) is None or self._state.epoch != epoch:
             return None
         update = self._state.replica.doc.get_update(theirs or b"\x00")
         self._state.outbox.mark_all_sent()

@@ -23,7 +23,7 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSONLike, encode
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AttemptError, Calls
-from tallystick._rpc.cancellation import cancel_and_wait
+from tallystick._rpc.cancellation import cancel_all
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Failure, wait_s
 from tallystick.contexts.full_resync import FullResync
@@ -90,17 +90,20 @@ class SyncLink:
         self.supply = WriterIdPool(calls, writers, origin.ref.name, holding, store, self.standing)
         self.schema = WantedSchema(origin.ref.name, origin.schema, holding)
         self._reuse = WriterReuseDetector(holding, store, self.supply)
+        opening = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
+        self._resender = Resender(calls, opening, holding, self.standing, self._reuse)
 
     async def run(self) -> TallystickError:
         """Synchronize until the context is refused permanently or the client is closed, and return that error."""
-        supply = asyncio.create_task(self.supply.run())
+        resending = self._resender.run(lambda: None if self._stream is None else self._stream.endpoint)
+        tasks = [asyncio.create_task(self.supply.run()), asyncio.create_task(resending)]
         try:
             while self._state.error is None and not self._calls.closed:
                 await self._once()
         except TallystickError as error:
             self._state.end(error)
         finally:
-            await cancel_and_wait(supply)
+            await cancel_all(tasks)
         return self._state.error or Unavailable("the client is closed", reason=Reason.STOPPING)
 
     async def seek_majority(self) -> bool:
@@ -228,24 +231,16 @@ class SyncLink:
         watching = self._watch_node(stream, first.opened.header.age_ms)
         tasks = [asyncio.create_task(sending.run()), asyncio.create_task(watching)]
         if not is_whole:
-            tasks.append(asyncio.create_task(self._resend(stream.endpoint)))
+            self._resender.on_resumed()
         try:
             while True:
                 await self._take(await stream.read(), receiving, sending)
         finally:
-            for task in tasks:
-                task.cancel()
-            for task in tasks:
-                await cancel_and_wait(task)
+            await cancel_all(tasks)
 
     async def _watch_node(self, stream: Stream, age_ms: int) -> None:
         await self._contexts.contacts.until_better_node(stream.endpoint, age_ms)
         _leave(stream)
-
-    async def _resend(self, endpoint: Endpoint) -> None:
-        origin = self._origin
-        opening = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
-        await Resender(self._calls, opening, self._state, self.standing, self._reuse).run(endpoint)
 
     def _open_message(self, *, is_whole: bool) -> context_pb2.SyncOpen:
         holding, origin, after = self._state, self._origin, self.standing.after

@@ -1,7 +1,7 @@
 """Finds the items that two sequences have in common, in time that grows about as fast as their length.
 
 A few differences are found exactly, by Myers' algorithm. If there are more, the sequences are cut at runs of items that
-each has only once, as in a patience diff. Without such runs, the search continues from the furthest point it has reached.
+each has only once, as in a patience diff. Without such runs, the search continues from its furthest point.
 """
 
 from __future__ import annotations
