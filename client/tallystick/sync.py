@@ -62,7 +62,7 @@ from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
 from tallystick._sync_run import run_sync
 from tallystick.access import Access, AccessRules, Caller
-from tallystick.agents.agent import Agent
+from tallystick.agents.agent import Agent, ResultT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.log_reader import DEFAULT_TAIL
 from tallystick.agents.timeline_values import Timeline
@@ -100,7 +100,7 @@ from tallystick.contexts.views.values import Value, ValueLike
 from tallystick.erasure import Erasure
 from tallystick.history.apply_merge import MergeResult
 from tallystick.history.diff import StateChange
-from tallystick.history.history import History, Point, ResultT
+from tallystick.history.history import History, Point
 from tallystick.history.merge import MergeResolver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease
 from tallystick.outbox.entries import Entry, ReconcileReport, Written

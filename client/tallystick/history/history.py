@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 Point: TypeAlias = "int | str | datetime | None"
 """A point of a log: a seq, the name of a checkpoint, a time, or None for the head."""
 
-ResultT = TypeVar("ResultT", bound="MergeResult | None")
+MadeT = TypeVar("MadeT", bound="MergeResult | None")
 
 UNDO_WINDOW: Final = 1000
 """Number of mutations that are first searched for a change to undo."""
@@ -254,11 +254,11 @@ class History:
 
     async def _once(
         self,
-        change: Callable[[KeyedWrite], Awaitable[ResultT]],
+        change: Callable[[KeyedWrite], Awaitable[MadeT]],
         key: str | None,
         request: tuple[JSONLike, ...],
         timeout_s: float | None,
-    ) -> ResultT | MergeResult:
+    ) -> MadeT | MergeResult:
         """Make a change, unless a call with this key and these arguments has made it."""
         write = KeyedWrite.of(self._agent._calls.key(key), *request)  # noqa: SLF001 - the client's source of keys
         if not key:
