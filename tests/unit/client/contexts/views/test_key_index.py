@@ -82,3 +82,14 @@ def test_checking_and_adding_does_not_read_all_keys(monkeypatch: pytest.MonkeyPa
             assert board[f"t{number}"] == {"size": number}
         assert (len(seen), len(board)) == (1, number + 2)
     views.close()
+
+
+def test_a_task_that_is_added_and_removed_in_one_transaction_is_not_counted() -> None:
+    desk = Desk()
+    board = desk.views.board("board")
+    board.add("t0")  # a new root would end pycrdt's transaction early
+    with desk.transaction():
+        board.add("t1")
+        board.remove("t1")
+    assert len(board) == 1
+    desk.views.close()
