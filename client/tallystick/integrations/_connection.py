@@ -8,11 +8,15 @@ runs.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import os
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+import weakref
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypeAlias, TypeVar
+from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from tallystick._client import Client, connect
 from tallystick._sync_portal import Portal
@@ -31,13 +35,45 @@ _BLOCKED: Final = (
     "use the async method, or give addresses or a client of `tallystick.sync` instead"
 )
 
+_closing: Final[dict[asyncio.Task[None], Portal | None]] = {}
+
+
+class Done(Coroutine[Any, Any, None]):
+    """The result of a method that is a coroutine in some stores of the frameworks, and blocks in others.
+
+    The work is done whether or not this is awaited, and ignoring it gives no warning.
+    """
+
+    def __init__(self, rest: concurrent.futures.Future[None] | None = None) -> None:
+        self._steps = self._wait(rest)
+
+    def __await__(self) -> Generator[Any, Any, None]:
+        return self._steps
+
+    def send(self, value: Any, /) -> Any:
+        """Continue, as a coroutine does."""
+        return self._steps.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an error within the wait, as a coroutine does."""
+        return self._steps.throw(*error)
+
+    def close(self) -> None:
+        """End the wait, as a coroutine does."""
+        self._steps.close()
+
+    @staticmethod
+    def _wait(rest: concurrent.futures.Future[None] | None) -> Generator[Any, Any, None]:
+        if rest is not None:
+            yield from asyncio.wrap_future(rest).__await__()
+
 
 class Connection:
     """Runs work with a client. Copies of an integration share it.
 
     With addresses it has two clients, each connected at its first use: one for the first event loop that calls, which
     saves a change of threads, and one on a thread of its own for blocking calls and further loops. A client that was
-    passed in is the only one, and is never closed here.
+    passed in is the only one, and is never closed here. The others are also closed when this object is collected.
 
     Raises:
         Invalid: an address is not valid, or `namespace` is not that of the client.
@@ -48,6 +84,7 @@ class Connection:
         self._is_owner = not isinstance(store, Client | SyncClient)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._portal: Portal | None = None
+        self._finalizers: list[weakref.finalize[..., Self]] = []
         self._on_loop: Client | None = None
         self._on_thread: Client | None = None
         if isinstance(store, SyncClient):
@@ -97,15 +134,17 @@ class Connection:
             await client.close()
         await asyncio.to_thread(self.close)
 
-    def close(self) -> None:
-        """Do the same as `aclose`. A client that an event loop still uses is closed there, without waiting."""
+    def close(self) -> Done:
+        """Do the same as `aclose`. A client that a loop still uses is closed there, and the result waits for that."""
         if not self._is_owner or self._on_thread is None:
-            return
+            return Done()
+        for finalizer in self._finalizers:
+            finalizer.detach()
         with self._lock:
             on_loop, self._on_loop = self._on_loop, None
-        clients = [self._on_thread]
+        clients, rest = [self._on_thread], None
         if on_loop is not None and self._loop is not None and not self._loop.is_closed():
-            asyncio.run_coroutine_threadsafe(on_loop.close(), self._loop)
+            rest = asyncio.run_coroutine_threadsafe(on_loop.close(), self._loop)
         elif on_loop is not None:
             clients.append(on_loop)
 
@@ -114,6 +153,7 @@ class Connection:
                 await client.close()
 
         self._thread().close(close_all)
+        return Done(rest if self._loop is _running_loop() else None)
 
     def _take(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Give the asyncio client to this loop, if it is the first one, or if there is no other client to use.
@@ -123,13 +163,23 @@ class Connection:
         with self._lock:
             if self._loop is None or (self._on_thread is None and self._loop.is_closed()):
                 self._loop = loop
+                self._close_when_collected(self._on_loop, loop)
             return self._loop is loop
 
     def _thread(self) -> Portal:
         with self._lock:
             if self._portal is None:
                 self._portal = Portal()
+                self._close_when_collected(self._on_thread, self._portal._loop, self._portal)  # noqa: SLF001
             return self._portal
+
+    def _close_when_collected(
+        self, client: Client | None, loop: asyncio.AbstractEventLoop, portal: Portal | None = None
+    ) -> None:
+        """The tasks of a client keep it alive, so a program that makes a store for each request would leak them."""
+        if self._is_owner and client is not None:
+            self._finalizers.append(weakref.finalize(self, _close_soon, client, loop, portal, os.getpid()))
+            self._finalizers[-1].atexit = False
 
     def _running_elsewhere(self) -> tuple[Client, asyncio.AbstractEventLoop]:
         """Return the asyncio client that was passed in, and its loop, which another thread must be running."""
@@ -140,7 +190,7 @@ class Connection:
 
 
 class Connected:
-    """Base of the integrations' stores: `close`, `aclose`, `with` and `async with`. Closing is optional."""
+    """Base of the integrations' stores: `setup`, `close`, `aclose`, `with` and `async with`. All are optional."""
 
     _connection: Connection
 
@@ -160,13 +210,30 @@ class Connected:
     ) -> None:
         await self._connection.aclose()
 
-    def close(self) -> None:
-        """Close the connections. A client that was passed in stays open."""
-        self._connection.close()
+    def setup(self) -> Done:
+        """Do nothing, since there are no tables to create. The result may be awaited, or ignored."""
+        return Done()
+
+    def close(self) -> Done:
+        """Close the connections. A client that was passed in stays open. The result may be awaited, or ignored."""
+        return self._connection.close()
 
     async def aclose(self) -> None:
         """Close the connections. A client that was passed in stays open."""
         await self._connection.aclose()
+
+
+def _close_soon(client: Client, loop: asyncio.AbstractEventLoop, portal: Portal | None, pid: int) -> None:
+    """Close a client on its loop. Garbage collection calls this on any thread, so it takes no lock and never waits."""
+
+    def begin() -> None:
+        task = loop.create_task(client.close())
+        _closing[task] = portal  # the portal's thread ends when the portal is dropped
+        task.add_done_callback(_closing.pop)
+
+    if os.getpid() == pid:
+        with suppress(RuntimeError):  # the loop is closed, and the client's tasks have ended with it
+            loop.call_soon_threadsafe(begin)
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

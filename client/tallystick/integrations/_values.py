@@ -66,7 +66,7 @@ async def unpack(client: Client, stored: JSON) -> JSON:
     Raises:
         NotFound: its payload does not exist any more.
     """
-    return (await unpack_all(client, [stored]))[0]
+    return _restore(stored, {}) if _reference(stored) is None else (await unpack_all(client, [stored]))[0]
 
 
 async def pack_all(
@@ -88,7 +88,7 @@ async def pack_all(
     large = [index for index, (_, size) in enumerate(inlined) if size > inline_bytes]
     small = {index: size for index, (_, size) in enumerate(inlined) if size <= inline_bytes}
     groups = _groups(_excess(small, total_bytes - len(large) * _REFERENCE_BYTES), small)
-    for index, stored in zip(large, await _each(lambda index: _put(client, given[index]), large), strict=True):
+    for index, stored in zip(large, await transfer_each(lambda index: _put(client, given[index]), large), strict=True):
         packed[index] = stored
     for group in groups:
         for index, stored in zip(group, await _put_shared(client, [given[each] for each in group]), strict=True):
@@ -103,9 +103,14 @@ async def unpack_all(client: Client, stored: Iterable[JSON]) -> list[JSON]:
         NotFound: a payload does not exist any more.
     """
     given = list(stored)
-    refs = list({ref: None for each in given if (ref := _reference(each)) is not None})
-    payloads = dict(zip(refs, await _each(client.payloads.get, refs), strict=True)) if refs else {}
+    refs = payloads_of(given)
+    payloads = dict(zip(refs, await transfer_each(client.payloads.get, refs), strict=True)) if refs else {}
     return [_restore(each, payloads) for each in given]
+
+
+def payloads_of(stored: Iterable[JSON]) -> list[PayloadRef]:
+    """Return the payloads that packed values refer to, each once."""
+    return list({ref: None for each in stored if (ref := _reference(each)) is not None})
 
 
 def _inline(value: Any, limit_bytes: int, *, keep_order: bool) -> tuple[JSON, int]:
@@ -225,7 +230,7 @@ def _unescape(members: dict[str, Any]) -> object:
     return {key.removeprefix("$"): item for key, item in members.items()}
 
 
-async def _each(transfer: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+async def transfer_each(transfer: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
     """Run a few transfers at a time. After a failure none is left running."""
     results: list[R] = []
     for start in range(0, len(items), _TRANSFERS):
