@@ -1,14 +1,18 @@
 """The store's items, searches, listings and batches."""
 
 import asyncio
+import dataclasses
 import datetime
+import enum
 import json
 import random
 import threading
+import uuid
 
 import pytest
 from langgraph.graph import START, StateGraph
 from langgraph.store.base import GetOp, InvalidNamespaceError, ListNamespacesOp, MatchCondition, PutOp, SearchOp
+from langgraph.store.sqlite import SqliteStore
 
 import tallystick
 from tallystick import Invalid, ops
@@ -94,6 +98,25 @@ def test_values_come_back_unchanged(store):
     assert [store.get(DOCS, str(n)).value for n in range(len(values))] == values
     assert [item.value for item in store.search(DOCS)] == values
     assert keys(store.search(DOCS, filter={"kind": "large"})) == ["4"]
+
+
+def test_dates_uuids_enums_and_dataclasses_are_converted_as_by_sqlite_s_store(store):
+    kind = enum.Enum("Kind", {"FACT": "fact", "TWO": 2})
+    when = datetime.datetime(2026, 1, 2, 3, 4, 5, 6, datetime.UTC)
+    fields = {"when": when, "naive": when.replace(tzinfo=None, microsecond=0), "day": when.date(), "time": when.time()}
+    point = dataclasses.make_dataclass("Point", ["id", "_cache"])(uuid.UUID(int=1), 7)
+    value = {**fields, "kinds": (kind.FACT, kind.TWO), "point": point}
+    with SqliteStore.from_conn_string(":memory:") as theirs:
+        theirs.setup()
+        for each in (theirs, store):
+            each.put(DOCS, "a", value)
+        assert store.get(DOCS, "a").value == theirs.get(DOCS, "a").value
+    wanted = {"point.id": uuid.UUID(int=1), "kinds": [kind.FACT, 2], "day": {"$gt": datetime.date(2026, 1, 1)}}
+    assert keys(store.search(DOCS, filter=wanted)) == ["a"]
+    assert keys(store.search(DOCS, filter={"when": {"$gt": when}})) == []
+    value["itself"] = value
+    with pytest.raises(Invalid, match="contains itself"):
+        store.put(DOCS, "a", value)
 
 
 def test_a_search_has_the_last_written_first_and_pages_without_gaps(store):
@@ -185,7 +208,7 @@ def test_a_batch_reads_before_it_writes_and_the_last_write_counts(store):
 @pytest.mark.parametrize(
     ("wrong", "error"),
     [
-        (PutOp(DOCS, "x", {"when": datetime.date(2026, 1, 1)}), Invalid),
+        (PutOp(DOCS, "x", {"set": {1}}), Invalid),
         (PutOp(DOCS, "x", ["list"]), ValueError),
         (PutOp(DOCS, 7, {}), ValueError),
         (PutOp(DOCS, "x", {}, ttl=float("inf")), ValueError),

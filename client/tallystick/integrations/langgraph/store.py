@@ -8,11 +8,12 @@ import re
 import threading
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 from langgraph.store.base import (
     BaseStore,
     GetOp,
+    IndexConfig,
     InvalidNamespaceError,
     ListNamespacesOp,
     Op,
@@ -24,20 +25,27 @@ from langgraph.store.base import (
 
 from tallystick._client import Client
 from tallystick.errors import Invalid, Reason, TallystickError
-from tallystick.integrations._connection import Connected, Connection, Store
+from tallystick.integrations._connection import Connected, Connection, Done, Store
 from tallystick.integrations.langgraph import store_writes
+from tallystick.integrations.langgraph.store_index import Embedded, Index
+from tallystick.integrations.langgraph.store_listings import CACHE_BYTES, Listings
 from tallystick.integrations.langgraph.store_reads import Reader
-from tallystick.integrations.langgraph.store_records import PREFIX_CHARS
+from tallystick.integrations.langgraph.store_records import PREFIX_CHARS, Vectors
+from tallystick.integrations.langgraph.store_values import as_json
+from tallystick.integrations.langgraph.store_writes import Put
 
 READS_AT_ONCE: Final = 16
 """Reads of one batch that run at a time."""
 SWEEP_MINUTES: Final = 5.0
 """The default time between sweeps."""
 
+Times: TypeAlias = Mapping[tuple[tuple[str, ...], str], tuple[int, int]]
+"""When items that are moved from another store were created and updated, by their namespace and key."""
+
 _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{PREFIX_CHARS - 1}}}")
 _NO_QUERY: Final = (
-    "TallystickStore has no vector index, so `query` is ignored: the results are those of the namespace and `filter`, "
-    "the last written first, without a score"
+    "this TallystickStore has no vector index, so `query` is ignored: the results are those of the namespace and "
+    "`filter`, the last written first, without a score. To search by meaning, create the store with `index=`"
 )
 _log: Final = logging.getLogger("tallystick")
 
@@ -45,8 +53,8 @@ _log: Final = logging.getLogger("tallystick")
 class TallystickStore(Connected, BaseStore):
     """A LangGraph store in Tallystick, for async and blocking calls. It needs no `setup`.
 
-    It is not a vector store: `index` is ignored, and `query` is ignored with a warning. Expired items are never
-    returned; `sweep_ttl` deletes them. Times are those of the calling machine.
+    With `index`, a search with a `query` ranks the items by their meaning. Expired items are never returned;
+    `sweep_ttl` deletes them. Times are those of the calling machine.
 
     Example:
         store = TallystickStore("./agents", ttl={"default_ttl": 60 * 24})
@@ -59,9 +67,14 @@ class TallystickStore(Connected, BaseStore):
         namespace: Tallystick's namespace, which has nothing to do with those of items.
         prefix: begins the names of the store's agents; at most 100 characters.
         ttl: `default_ttl` and `sweep_interval_minutes` in minutes, and `refresh_on_read`.
+        index: LangGraph's `embed`, `dims` and `fields`. Without it, `query` is ignored with a warning.
+        cache_bytes: the size of the items that are kept in memory, so that a search transfers only those that have
+            changed. The results are the same with any size.
 
     Raises:
         Invalid: the prefix or an address is not valid.
+        ValueError: the index is not valid.
+        ImportError: there is an index, and NumPy is not installed.
     """
 
     supports_ttl = True
@@ -73,6 +86,8 @@ class TallystickStore(Connected, BaseStore):
         namespace: str | None = None,
         prefix: str = "langgraph-store/",
         ttl: TTLConfig | None = None,
+        index: IndexConfig | None = None,
+        cache_bytes: int = CACHE_BYTES,
     ) -> None:
         if _PREFIX.fullmatch(prefix) is None:
             raise Invalid(
@@ -81,7 +96,11 @@ class TallystickStore(Connected, BaseStore):
                 metadata={"field": "prefix"},
             )
         self.ttl_config = ttl
+        self.index_config = index
+        self._index = Index(index) if index else None
+        self.embeddings = None if self._index is None else self._index.embeddings
         self._prefix = prefix
+        self._listings = Listings(prefix, max(cache_bytes, 0))
         self._connection = Connection(store, namespace=namespace)
         self._sweeper = _Sweeper()
 
@@ -91,17 +110,16 @@ class TallystickStore(Connected, BaseStore):
         All reads see the items as they were before the writes. Writes to at most 100 items are atomic.
 
         Raises:
-            ValueError: an operation is not valid; nothing was written.
-            Invalid: a value is not JSON or bytes; nothing was written.
+            ValueError: an operation or a result of `embed` is not valid; nothing was written.
+            Invalid: a value cannot be converted to JSON, or stored vectors have other dimensions than a query; nothing
+                was written.
             Unavailable, Undecided: the store was not reached; after `Undecided` the writes may have happened.
         """
-        checked = _checked(ops)
-        return self._connection.run(lambda client: self._run(client, checked))
+        return self._batch(self._checked(ops), {})
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
         """Do the same as `batch`."""
-        checked = _checked(ops)
-        return await self._connection.call(lambda client: self._run(client, checked))
+        return await self._abatch(self._checked(ops), {})
 
     def sweep_ttl(self) -> int:
         """Delete the expired items, and return their number. Several programs may sweep at once."""
@@ -111,10 +129,10 @@ class TallystickStore(Connected, BaseStore):
         """Do the same as `sweep_ttl`."""
         return await self._connection.call(lambda client: store_writes.sweep(client, self._prefix))
 
-    def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> None:
+    def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Done:
         """Sweep on a thread, until `stop_ttl_sweeper` or until the store is closed. Does nothing if one runs.
 
-        A sweep that fails is logged, and repeated after the interval.
+        A sweep that fails is logged, and repeated after the interval. The result may be awaited, or ignored.
 
         Args:
             sweep_interval_minutes: None: that of `ttl`, or 5.
@@ -126,13 +144,29 @@ class TallystickStore(Connected, BaseStore):
         if not 0 < minutes * 60 <= threading.TIMEOUT_MAX:
             raise ValueError(f"sweep_interval_minutes must be a positive time, not {minutes}")
         self._sweeper.start(self, minutes * 60)
+        return Done()
 
     def stop_ttl_sweeper(self, timeout: float | None = None) -> bool:
         """Stop the thread, and return whether it has ended within `timeout` seconds. A running sweep is finished."""
         return self._sweeper.stop(timeout)
 
-    async def _run(self, client: Client, ops: Sequence[Op]) -> list[Result]:
-        reader = Reader(client, self._prefix)
+    def _checked(self, ops: Iterable[Op]) -> list[Op]:
+        """Check all operations before any runs, and convert their values. The errors are those of LangGraph."""
+        checked = [_converted(op) for op in ops]
+        if self._index is None and any(isinstance(op, SearchOp) and op.query for op in checked):
+            warnings.warn(_NO_QUERY, stacklevel=4)
+        return checked
+
+    def _batch(self, ops: Sequence[Op], times: Times) -> list[Result]:
+        embedded = Embedded() if self._index is None else self._index.embed(ops)
+        return self._connection.run(lambda client: self._run(client, ops, embedded, times))
+
+    async def _abatch(self, ops: Sequence[Op], times: Times) -> list[Result]:
+        embedded = Embedded() if self._index is None else await self._index.aembed(ops)
+        return await self._connection.call(lambda client: self._run(client, ops, embedded, times))
+
+    async def _run(self, client: Client, ops: Sequence[Op], embedded: Embedded, times: Times) -> list[Result]:
+        reader = Reader(client, self._listings, embedded.queries)
         results: list[Result] = [None] * len(ops)
         reads = [(index, op) for index, op in enumerate(ops) if not isinstance(op, PutOp)]
         for start in range(0, len(reads), READS_AT_ONCE):
@@ -143,7 +177,9 @@ class TallystickStore(Connected, BaseStore):
                     raise answer
                 results[index] = answer
         await store_writes.refresh(client, list(reader.to_refresh.values()))
-        await store_writes.write(client, self._prefix, (op for op in ops if isinstance(op, PutOp)))
+        by_id = {(tuple(op.namespace), op.key): op for op in ops if isinstance(op, PutOp)}
+        puts = [Put(op, embedded.items.get(id_, Vectors()), times.get(id_)) for id_, op in by_id.items()]
+        await store_writes.write(client, self._prefix, puts)
         return results
 
     def __exit__(self, *_: object) -> None:
@@ -152,14 +188,16 @@ class TallystickStore(Connected, BaseStore):
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    def close(self) -> None:
+    def close(self) -> Done:
         """Stop the sweeper, and close the connections. A client that was passed in stays open."""
         self._sweeper.stop(0)  # without waiting: a sweep may need the caller's event loop
-        super().close()
+        self._listings.clear()
+        return super().close()
 
     async def aclose(self) -> None:
         """Do the same as `close`."""
         self._sweeper.stop(0)
+        self._listings.clear()
         await super().aclose()
 
 
@@ -206,19 +244,17 @@ async def _read(reader: Reader, op: GetOp | SearchOp | ListNamespacesOp) -> Resu
     return await reader.namespaces(op)
 
 
-def _checked(ops: Iterable[Op]) -> list[Op]:
-    """Check all operations before any runs. The errors are those of LangGraph's stores."""
-    checked = list(ops)
-    for op in checked:
-        if isinstance(op, GetOp | PutOp):
-            _check_item(op)
-        elif isinstance(op, SearchOp | ListNamespacesOp):
-            _check_listing(op)
-        else:
-            raise ValueError(f"Unknown operation type: {type(op)}")  # noqa: TRY004
-    if any(isinstance(op, SearchOp) and op.query for op in checked):
-        warnings.warn(_NO_QUERY, stacklevel=4)
-    return checked
+def _converted(op: Op) -> Op:
+    """Check an operation, and return it with JSON as its value or filter."""
+    if isinstance(op, GetOp | PutOp):
+        _check_item(op)
+    elif isinstance(op, SearchOp | ListNamespacesOp):
+        _check_listing(op)
+    else:
+        raise ValueError(f"Unknown operation type: {type(op)}")  # noqa: TRY004
+    if isinstance(op, PutOp):
+        return op._replace(value=as_json(op.value))
+    return op._replace(filter=as_json(op.filter)) if isinstance(op, SearchOp) else op
 
 
 def _check_item(op: GetOp | PutOp) -> None:

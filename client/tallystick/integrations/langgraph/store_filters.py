@@ -21,7 +21,7 @@ _ORDERS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
 
 
 def compile_filter(wanted: Mapping[str, Any]) -> Test:
-    """Return a test for the values of items. A missing field counts as None.
+    """Return a test for the values of items. A missing field counts as None. `wanted` is a result of `as_json`.
 
     Raises:
         ValueError: an unknown operator, as in LangGraph's stores.
@@ -45,7 +45,7 @@ def _compile(wanted: Any) -> Test:
             return compile_filter(wanted)
         tests = [_operator(name, operand) for name, operand in wanted.items()]
         return lambda value: all(test(value) for test in tests)
-    if isinstance(wanted, list | tuple):
+    if isinstance(wanted, list):
         each = [_compile(element) for element in wanted]
         return lambda value: (
             isinstance(value, list)
@@ -60,8 +60,7 @@ def _operator(name: str, operand: Any) -> Test:
         return lambda value: _is_in_order(_ORDERS[name], value, operand)
     if name not in ("$eq", "$ne"):
         raise ValueError(f"Unsupported operator: {name}. A filter has $eq, $ne, {', '.join(_ORDERS)}")
-    stored = _as_stored(operand)
-    return lambda value: bool(value == stored) is (name == "$eq")
+    return lambda value: bool(value == operand) is (name == "$eq")
 
 
 def _is_in_order(compare: Callable[[Any, Any], bool], value: Any, operand: Any) -> bool:
@@ -82,11 +81,3 @@ def _field(value: dict[str, Any], name: str) -> Any:
     for part in str(name).split("."):
         found = found.get(part) if isinstance(found, dict) else None
     return found
-
-
-def _as_stored(value: Any) -> Any:
-    if isinstance(value, list | tuple):
-        return [_as_stored(element) for element in value]
-    if isinstance(value, Mapping):
-        return {name: _as_stored(each) for name, each in value.items()}
-    return value

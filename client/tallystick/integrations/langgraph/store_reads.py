@@ -5,45 +5,29 @@ from __future__ import annotations
 import bisect
 import contextlib
 import itertools
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from typing import TypeAlias
 
 from langgraph.store.base import GetOp, Item, ListNamespacesOp, SearchItem, SearchOp
 
 from tallystick._client import Client
-from tallystick.errors import NotFound, Reason
 from tallystick.integrations._values import unpack, unpack_all
-from tallystick.integrations.langgraph.store_filters import WILDCARD, compile_filter, has_match
+from tallystick.integrations.langgraph.store_filters import WILDCARD, Test, compile_filter, has_match
+from tallystick.integrations.langgraph.store_listings import Listing, Listings
 from tallystick.integrations.langgraph.store_records import (
     HEAD,
     Expiry,
     Head,
+    Record,
+    Vectors,
     name_of,
     names_below,
     now_us,
     read_head,
-    to_datetime,
+    read_record,
 )
 
-
-@dataclass(frozen=True, slots=True)
-class _Found:
-    head: Head
-    state: Any
-
-    @property
-    def order(self) -> tuple[int, tuple[str, ...], str]:
-        return -self.head.updated_us, self.head.namespace, self.head.key
-
-    def fields(self, value: Any) -> dict[str, Any]:
-        return {
-            "namespace": self.head.namespace,
-            "key": self.head.key,
-            "value": value,
-            "created_at": to_datetime(min(self.state["created_us"], self.head.updated_us)),
-            "updated_at": to_datetime(self.head.updated_us),
-        }
+_Scored: TypeAlias = tuple[float | None, Record]
 
 
 class Reader:
@@ -53,48 +37,38 @@ class Reader:
         to_refresh: the returned items whose time to live begins again, by name.
     """
 
-    def __init__(self, client: Client, prefix: str) -> None:
+    def __init__(self, client: Client, listings: Listings, queries: Mapping[str, Vectors]) -> None:
         self._client = client
-        self._prefix = prefix
+        self._listings = listings
+        self._prefix = listings.prefix
+        self._queries = queries
         self._time_us = now_us()
         self.to_refresh: dict[str, Expiry] = {}
 
     async def get(self, op: GetOp) -> Item | None:
         """Return one item."""
-        name = name_of(self._prefix, op.namespace, op.key)
-        try:
-            snapshot = await self._client.agent(name).read()
-        except NotFound as error:
-            if error.reason is not Reason.AGENT_NOT_FOUND:
-                raise
+        _, record = await read_record(self._client, self._prefix, name_of(self._prefix, op.namespace, op.key))
+        if record is None or record.head.is_expired(self._time_us):
             return None
-        found = await self._living(name, snapshot.seq, snapshot.state)
-        if found is None:
-            return None
-        self._was_read(found.head, refresh=op.refresh_ttl)
-        return Item(**found.fields(await unpack(self._client, found.state["value"])))
+        self._was_read(record.head, refresh=op.refresh_ttl)
+        return Item(**record.fields(await unpack(self._client, record.stored)))
 
     async def search(self, op: SearchOp) -> list[SearchItem]:
-        """Return a page of items, the last written first. At most `offset + limit` are kept in memory."""
+        """Return a page of items: the most similar to the query first, and otherwise the last written."""
         test = compile_filter(op.filter) if op.filter else None
-        below = tuple(op.namespace_prefix)
-        best: list[_Found] = []
-        async with contextlib.aclosing(self._client.states(prefix=names_below(self._prefix, below))) as states:
-            async for each in states:
-                found = await self._living(each.name, each.seq, each.state)
-                if found is None or found.head.namespace[: len(below)] != below:
-                    continue
-                place = bisect.bisect(best, found.order, key=lambda other: other.order)
-                if place >= op.offset + op.limit:
-                    continue
-                if test is None or test(await unpack(self._client, found.state["value"])):
-                    best.insert(place, found)
-                    del best[op.offset + op.limit :]
+        query, count = self._queries.get(op.query or ""), op.offset + op.limit
+        best: list[_Scored] = []
+        async with contextlib.aclosing(self._listings.parts(self._client, tuple(op.namespace_prefix))) as parts:
+            async for part in parts:
+                found = await self._first(_in_order(part, query), test, count)
+                best = sorted([*best, *found], key=_rank)[:count] if best else found
         page = best[op.offset :]
-        for found in page:
-            self._was_read(found.head, refresh=op.refresh_ttl)
-        values = await unpack_all(self._client, [found.state["value"] for found in page])
-        return [SearchItem(**found.fields(value)) for found, value in zip(page, values, strict=True)]
+        for _, record in page:
+            self._was_read(record.head, refresh=op.refresh_ttl)
+        values = await unpack_all(self._client, [record.stored for _, record in page])
+        return [
+            SearchItem(**each.fields(value), score=score) for (score, each), value in zip(page, values, strict=True)
+        ]
 
     async def namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
         """Return a page of the namespaces that have items, in order."""
@@ -113,14 +87,37 @@ class Reader:
                     del best[op.offset + op.limit :]
         return best[op.offset :]
 
-    async def _living(self, name: str, seq: int, state: Any) -> _Found | None:
-        stored = state.get("head") if isinstance(state, dict) else None
-        head = await read_head(self._client, self._prefix, name, seq, stored)
-        return None if head is None or head.is_expired(self._time_us) else _Found(head, state)
+    async def _first(self, candidates: Iterable[_Scored], test: Test | None, count: int) -> list[_Scored]:
+        """Return the first items that have not expired and that pass the test."""
+        found: list[_Scored] = []
+        for candidate in candidates:
+            if len(found) == count:
+                break
+            record = candidate[1]
+            if record.head.expiry is not None and record.head.is_expired(self._time_us):
+                continue
+            if test is None or test(await unpack(self._client, record.stored)):
+                found.append(candidate)
+        return found
 
     def _was_read(self, head: Head, *, refresh: bool) -> None:
         if refresh and head.expiry is not None:
             self.to_refresh[head.expiry.name] = head.expiry
+
+
+def _in_order(listing: Listing, query: Vectors | None) -> Iterable[_Scored]:
+    if query is None:
+        return zip(itertools.repeat(None), listing.records)
+    from tallystick.integrations.langgraph.store_ranking import Matrix  # NumPy is optional
+
+    if listing.matrix is None:
+        listing.matrix = Matrix(listing.records)
+    return listing.matrix.ranked(query)
+
+
+def _rank(scored: _Scored) -> tuple[bool, float, tuple[int, tuple[str, ...], str]]:
+    score, record = scored
+    return score is None, -(score or 0), record.order
 
 
 async def heads(client: Client, prefix: str, below: tuple[str, ...] = ()) -> AsyncGenerator[Head, None]:

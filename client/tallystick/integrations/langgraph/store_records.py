@@ -6,6 +6,9 @@ Its state is `{"head": ..., "value": ..., "created_us": ...}`. The head has all 
 
 Only an item that expires has the last two. `version` is random for each put, so an operation on that path is refused
 after another put. A seq could not do this: it begins again when an item is deleted and put again.
+
+An item that was embedded also has `"vectors": {"of_us": ..., "dims": ..., "data": ...}`, with little-endian 32-bit
+floats. They count only if `of_us` is the head's `updated_us`, since a put of version 0.2 leaves them in the state.
 """
 
 from __future__ import annotations
@@ -17,13 +20,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tallystick import ops
 from tallystick._client import Client
-from tallystick._model.json import JSON, pointer
-from tallystick._model.log import Operation
+from tallystick._model.json import JSON, decode, dumps, pointer
+from tallystick._model.log import Operation, Snapshot
 from tallystick._model.names import NAME_CHARS, quote
+from tallystick.errors import NotFound, Reason
 from tallystick.integrations._values import unpack
 
 HEAD: Final = "/head"
@@ -47,6 +51,11 @@ def to_datetime(time_us: int) -> datetime:
     return _EPOCH + timedelta(microseconds=time_us)
 
 
+def to_us(moment: datetime) -> int:
+    """Do the reverse of `to_datetime`. A time without a zone is in UTC, as those of SQLite's store are."""
+    return ((moment if moment.tzinfo else moment.replace(tzinfo=UTC)) - _EPOCH) // timedelta(microseconds=1)
+
+
 def name_of(prefix: str, namespace: Sequence[str], key: str) -> str:
     """Return the name of an item's agent. The name of no other item begins with it."""
     digest = hashlib.sha256(json.dumps([prefix, list(namespace), key]).encode()).hexdigest()[:_HASH_CHARS]
@@ -58,12 +67,31 @@ def names_below(prefix: str, namespace: Sequence[str]) -> str:
     return (prefix + "".join(quote(label) + "/" for label in namespace))[:_READABLE_CHARS]
 
 
-def put_operations(packed_id: JSON, packed_value: JSON, time_us: int, ttl_us: int | None) -> list[Operation]:
-    """Return the operations that create or replace an item."""
-    head = {"id": packed_id, "updated_us": time_us}
+def stored_head(packed_id: JSON, updated_us: int, time_us: int, ttl_us: int | None) -> JSON:
+    """Return the head of an item whose time to live begins at `time_us`."""
+    head = {"id": packed_id, "updated_us": updated_us}
     if ttl_us is not None:
         head |= {"ttl_us": ttl_us, "expires_us": {secrets.token_hex(_VERSION_CHARS // 2): time_us + ttl_us}}
-    return [ops.set(HEAD, head), ops.set("/value", packed_value), ops.add("/created_us", time_us)]
+    return head
+
+
+def put_operations(head: JSON, packed_value: JSON, created_us: int) -> list[Operation]:
+    """Return the operations that create or replace an item."""
+    return [ops.set(HEAD, head), ops.set("/value", packed_value), ops.add("/created_us", created_us)]
+
+
+def vector_operation(dims: int, packed_data: JSON, time_us: int) -> Operation:
+    """Return the operation that replaces the vectors of an item; with 0 dimensions, it removes them."""
+    if not dims:
+        return ops.merge("", {"vectors": None})
+    return ops.set("/vectors", {"of_us": time_us, "dims": dims, "data": packed_data})
+
+
+class Vectors(NamedTuple):
+    """Vectors of length 1 with `dims` numbers each, one after the other."""
+
+    dims: int = 0
+    data: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,3 +141,57 @@ async def read_head(client: Client, prefix: str, name: str, seq: int, stored: An
     for version, expires_us in stored.get("expires_us", {}).items():
         expiry = Expiry(name, seq, version, stored["ttl_us"], expires_us)
     return Head(tuple(namespace), key, stored["updated_us"], expiry)
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """An item. `packed` is the JSON text of its packed value, so that each reader gets objects of its own."""
+
+    head: Head
+    created_us: int
+    packed: bytes
+    vectors: Vectors
+
+    @property
+    def order(self) -> tuple[int, tuple[str, ...], str]:
+        """Sorts the last written item first."""
+        return -self.head.updated_us, self.head.namespace, self.head.key
+
+    @property
+    def stored(self) -> JSON:
+        """The value, for `unpack`."""
+        return decode(self.packed)
+
+    def fields(self, value: Any) -> dict[str, Any]:
+        """Return the arguments of LangGraph's `Item`."""
+        return {
+            "namespace": self.head.namespace,
+            "key": self.head.key,
+            "value": value,
+            "created_at": to_datetime(min(self.created_us, self.head.updated_us)),
+            "updated_at": to_datetime(self.head.updated_us),
+        }
+
+
+async def record_of(client: Client, prefix: str, name: str, seq: int, state: Any) -> Record | None:
+    """Convert the state of an agent. Return None if it is not an item of the store with this prefix."""
+    head = await read_head(client, prefix, name, seq, state.get("head") if isinstance(state, dict) else None)
+    if head is None:
+        return None
+    vectors = Vectors()
+    if (stored := state.get("vectors")) and stored["of_us"] == head.updated_us:
+        data: Any = await unpack(client, stored["data"])
+        vectors = Vectors(stored["dims"], data)
+    # orjson's result may hold a buffer of several times its length, which the cache would not count.
+    return Record(head, state["created_us"], bytes(memoryview(dumps(state["value"]))), vectors)
+
+
+async def read_record(client: Client, prefix: str, name: str) -> tuple[Snapshot | None, Record | None]:
+    """Read an agent, and return it with its item. Either may be missing."""
+    try:
+        snapshot = await client.agent(name).read()
+    except NotFound as error:
+        if error.reason is not Reason.AGENT_NOT_FOUND:
+            raise
+        return None, None
+    return snapshot, await record_of(client, prefix, name, snapshot.seq, snapshot.state)

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple, TypeVar
 
 from langgraph.store.base import PutOp
 
 from tallystick import ops
 from tallystick._client import Client
+from tallystick._model.json import JSON
+from tallystick._model.log import Operation
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, TallystickError
 from tallystick.integrations._values import pack_all
 from tallystick.integrations.langgraph.store_reads import heads
-from tallystick.integrations.langgraph.store_records import Expiry, name_of, now_us, put_operations
+from tallystick.integrations.langgraph.store_records import (
+    Expiry,
+    Vectors,
+    name_of,
+    now_us,
+    put_operations,
+    stored_head,
+    vector_operation,
+)
 from tallystick.teams.values import Transacted
 
 T = TypeVar("T")
@@ -31,21 +41,45 @@ _US_PER_MINUTE: Final = 60_000_000
 _CHANGED: Final = (Reason.SEQ_CONFLICT, Reason.AGENT_NOT_FOUND, Reason.PATH_NOT_FOUND, Reason.INVALID_OPERATION)
 
 
-async def write(client: Client, prefix: str, puts: Iterable[PutOp]) -> None:
+class Put(NamedTuple):
+    """A put or a deletion.
+
+    Attributes:
+        times_us: when the item was created and updated, if it is moved from another store; None: now.
+    """
+
+    op: PutOp
+    vectors: Vectors = Vectors()
+    times_us: tuple[int, int] | None = None
+
+
+async def write(client: Client, prefix: str, puts: Iterable[Put]) -> None:
     """Write and delete items. Of several writes to one item the last counts."""
-    parts = _parts(list({name_of(prefix, op.namespace, op.key): op for op in puts}.items()), ATOMIC_WRITES)
+    last = {name_of(prefix, put.op.namespace, put.op.key): put for put in puts}
+    parts = _parts(list(last.items()), ATOMIC_WRITES)
     # All values first, so that nothing is written if one is not JSON.
-    packed = [await pack_all(client, _contents(op for _, op in part), total_bytes=_VALUES_BYTES) for part in parts]
+    packed = [await pack_all(client, _contents(put for _, put in part), total_bytes=_VALUES_BYTES) for part in parts]
     time_us = now_us()
     for part, contents in zip(parts, map(iter, packed), strict=True):
         async with client.transaction() as team:
-            for name, op in part:
-                if op.value is None:
+            for name, put in part:
+                if put.op.value is None:
                     team.delete_prefix(name)  # with the claims of sweeps
                 else:
-                    ttl_us = None if op.ttl is None else round(op.ttl * _US_PER_MINUTE)
-                    team.agent(name).append(*put_operations(next(contents), next(contents), time_us, ttl_us))
+                    team.agent(name).append(*_operations(put, contents, time_us))
         await _compact(client, team.result)
+
+
+def _operations(put: Put, contents: Iterator[JSON], time_us: int) -> list[Operation]:
+    """Return the operations of a put, whose packed contents are the next ones."""
+    packed_id, packed_value, packed_vectors = next(contents), next(contents), next(contents)
+    created_us, updated_us = put.times_us or (time_us, time_us)
+    ttl_us = None if put.op.ttl is None else round(put.op.ttl * _US_PER_MINUTE)
+    head = stored_head(packed_id, updated_us, time_us, ttl_us)
+    return [
+        *put_operations(head, packed_value, created_us),
+        vector_operation(put.vectors.dims, packed_vectors, updated_us),
+    ]
 
 
 async def refresh(client: Client, expiries: Sequence[Expiry]) -> None:
@@ -121,9 +155,12 @@ async def _compact(client: Client, done: Transacted) -> None:
                 await client.agent(part.agent).compact()
 
 
-def _contents(puts: Iterable[PutOp]) -> list[object]:
-    """Return the id and the value of each item that is written."""
-    return [each for op in puts if op.value is not None for each in ([list(op.namespace), op.key], dict(op.value))]
+def _contents(puts: Iterable[Put]) -> list[object]:
+    """Return the id, the value and the vectors of each item that is written."""
+    written = [(op, op.value, vectors) for op, vectors, _ in puts if op.value is not None]
+    return [
+        each for op, value, vectors in written for each in ([list(op.namespace), op.key], dict(value), vectors.data)
+    ]
 
 
 def _parts(items: Sequence[T], size: int) -> list[Sequence[T]]:
