@@ -1,27 +1,24 @@
-"""Sessions for the OpenAI Agents SDK. Needs the extra `openai-agents`.
-
-A session is one agent with the state `{"items": [{TAG: item}, ...], "count": n, "run_state": {TAG: state}}`.
-
-Each tag is random. A write that removes a value first deletes its tag, and so is refused unless the value is still the
-one that was read. `expected_seq` alone is not enough: a session that is cleared and filled again repeats its seqs.
-"""
+"""Sessions for the OpenAI Agents SDK. Needs the extra `openai-agents`. Each is one agent (`_session_items.py`)."""
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, cast
+from uuid import UUID
 
 from tallystick import ops
 from tallystick._client import Client
-from tallystick._model.json import JSON, pointer
-from tallystick._model.names import NAME_CHARS, quote
-from tallystick.errors import NotFound
+from tallystick._model.json import pointer
+from tallystick._model.log import Operation
+from tallystick._model.names import NAME_CHARS, quote, unquote
+from tallystick.errors import Invalid, NotFound
+from tallystick.integrations import _session_items
 from tallystick.integrations._attempts import read_and_write
-from tallystick.integrations._connection import Connected, Connection, Store
-from tallystick.integrations._values import pack, pack_all, unpack, unpack_all
+from tallystick.integrations._connection import Connected, Connection, Done, Store
+from tallystick.integrations._session_items import read_parts, tagged
+from tallystick.integrations._values import pack, unpack
 from tallystick.integrations._versions import requires
 
 with requires("openai-agents", {"openai-agents": ("0.25.0", "0.28.0")}):
@@ -30,8 +27,14 @@ with requires("openai-agents", {"openai-agents": ("0.25.0", "0.28.0")}):
 
 __all__ = ["TallystickSession", "TallystickSessions"]
 
-_MAX_LIMIT: Final = 2**31 - 1  # more items than a state can hold
-_TOTAL_BYTES: Final = 640 * 1024  # leaves 38 bytes for the tag and path of each of 10,000 items
+_PAGE: Final = 1000
+_CUT: Final = "@_"  # only in a name that `quote` has cut
+
+
+class _CutId(str):
+    """Stands for a long id that version 0.2 stored only as a hash. It is the end of the agent's name."""
+
+    __slots__ = ()
 
 
 class TallystickSessions(Connected):
@@ -54,19 +57,65 @@ class TallystickSessions(Connected):
         self._prefix = prefix
 
     def session(
-        self, session_id: str, *, session_settings: SessionSettings | dict[str, Any] | None = None
+        self, session_id: str | UUID | int, *, session_settings: SessionSettings | dict[str, Any] | None = None
     ) -> TallystickSession:
         """Return the session with this id, which may be any text. Nothing is sent, and nothing needs closing.
 
         Args:
+            session_id: a UUID or a number names the same session as its text.
             session_settings: its `limit` is the default of `get_items`.
 
         Raises:
-            Invalid: the prefix leaves no space for the id.
+            Invalid: the id has another type, or the prefix leaves no space for it.
         """
-        name = self._prefix + quote(session_id, max_chars=NAME_CHARS - len(self._prefix))
+        given: object = session_id
+        if not isinstance(given, str | UUID | int):
+            raise Invalid(
+                f"a session id is a text, a UUID or a number, not {type(given).__name__}",
+                metadata={"field": "session_id"},
+            )
+        text = given if isinstance(given, str) else str(given)
+        name = self._prefix + text if isinstance(text, _CutId) else self._name(text)
         settings = SessionSettings() if session_settings is None else coerce_session_settings(session_settings)
-        return TallystickSession(self._connection, name, session_id, settings)
+        return TallystickSession(self._connection, name, text, settings)
+
+    async def session_ids(self) -> AsyncIterator[str]:
+        """Yield the id of each stored session. It reads no items, and sessions may be cleared meanwhile.
+
+        Version 0.2 stored only a hash of an id that was too long for an agent's name. Until such a session is written
+        again, a stand-in is yielded for its id. `session` accepts that very object, but no copy of its text.
+
+        Example:
+            async for session_id in sessions.session_ids():
+                await sessions.session(session_id).clear_session()
+        """
+        after: str | None = ""
+        while after is not None:
+            ids, after = await self._connection.call(partial(self._page, after))
+            for session_id in ids:
+                yield session_id
+
+    def _name(self, session_id: str) -> str:
+        return self._prefix + quote(session_id, max_chars=NAME_CHARS - len(self._prefix))
+
+    async def _page(self, after: str, client: Client) -> tuple[list[str], str | None]:
+        """Return some ids, and the name after which more follow."""
+        async with aclosing(client.states(prefix=self._prefix, after=after, paths=(), limit=_PAGE)) as listed:
+            names = [each.name async for each in listed]
+        ids = [await self._id_of(client, name) for name in names]
+        return [each for each in ids if each is not None], names[-1] if len(names) == _PAGE else None
+
+    async def _id_of(self, client: Client, name: str) -> str | None:
+        """Return None if the agent was deleted meanwhile, or is of a store with a longer prefix."""
+        end = name.removeprefix(self._prefix)
+        with suppress(Invalid):
+            return unquote(end)
+        if "/" in end or _CUT not in end:
+            return None
+        parts, seq = await read_parts(client, name, "/id")
+        if "/id" in parts:
+            return cast("str", await unpack(client, parts["/id"]))
+        return _CutId(end) if seq else None
 
 
 class TallystickSession:
@@ -81,6 +130,7 @@ class TallystickSession:
 
     def __init__(self, connection: Connection, agent_name: str, session_id: str, settings: SessionSettings) -> None:
         self._connection = connection
+        self._long_id = session_id if _CUT in agent_name and not isinstance(session_id, _CutId) else None
         self.agent_name: Final = agent_name
         self.session_id = session_id
         self.session_settings: SessionSettings | None = settings
@@ -94,14 +144,15 @@ class TallystickSession:
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is not None and limit <= 0:
             return []
-        return await self._connection.call(partial(self._get_items, limit))
+        items = await self._connection.call(lambda client: _session_items.get(client, self.agent_name, limit))
+        return cast("list[TResponseInputItem]", items)
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append the items next to each other, all or none.
 
         Raises:
             Invalid: an item is not JSON, or there are too many for one call; 4,000 always fit.
-            QuotaExceeded: the session has 16 MiB, not counting items above 64 KiB.
+            QuotaExceeded: the session has about 100,000 items above 64 KiB, or 100 GiB of smaller ones.
         """
         if items:
             await await_session_mutation(self._connection.call(partial(self._add_items, items)))
@@ -148,35 +199,18 @@ class TallystickSession:
             )
         )
 
-    async def _read(self, client: Client, *paths: str, last: int | None = None) -> tuple[dict[str, Any], int]:
-        """Return those parts of the state that exist, by path, and the seq."""
-        try:
-            snapshot = await client.agent(self.agent_name).read(paths=paths, last=last)
-        except NotFound:
-            return {}, 0
-        return cast("dict[str, Any]", snapshot.state), snapshot.seq
+    def close(self) -> Done:
+        """Do nothing, since the connection is that of `TallystickSessions`. The result may be awaited, or ignored."""
+        return Done()
 
-    async def _get_items(self, limit: int | None, client: Client) -> list[TResponseInputItem]:
-        parts, _ = await self._read(client, "/items", last=limit and min(limit, _MAX_LIMIT))
-        items = await unpack_all(client, [item for each in parts.get("/items", ()) for item in each.values()])
-        return cast("list[TResponseInputItem]", items)
+    async def _id_operations(self, client: Client) -> list[Operation]:
+        return [] if self._long_id is None else [ops.add("/id", await pack(client, self._long_id))]
 
     async def _add_items(self, items: list[TResponseInputItem], client: Client) -> None:
-        packed = await pack_all(client, items, total_bytes=_TOTAL_BYTES)
-        appends = [ops.append("/items", _tagged(item)) for item in packed]
-        await client.agent(self.agent_name).append(*appends, ops.increment("/count", len(appends)))
+        await _session_items.add(client, self.agent_name, items, await self._id_operations(client))
 
     async def _pop_item(self, client: Client) -> TResponseInputItem | None:
-        parts, seq = await self._read(client, "/items", "/count", last=1)
-        if not parts.get("/items"):
-            return None
-        ((tag, stored),) = parts["/items"][0].items()
-        item = await unpack(client, stored)  # before the removal, so that a failure loses nothing
-        path = pointer("items", parts["/count"] - 1)
-        await client.agent(self.agent_name).append(
-            ops.delete(path + pointer(tag)), ops.delete(path), ops.increment("/count", -1), expected_seq=seq
-        )
-        return cast("TResponseInputItem", item)
+        return cast("TResponseInputItem | None", await _session_items.pop(client, self.agent_name))
 
     async def _clear(self, client: Client) -> None:
         with suppress(NotFound):
@@ -184,10 +218,11 @@ class TallystickSession:
 
     async def _save_run_state(self, state: Mapping[str, Any], client: Client) -> None:
         packed = await pack(client, state, keep_order=True)
-        await client.agent(self.agent_name).append(ops.set("/run_state", _tagged(packed)))
+        operations = [ops.set("/run_state", tagged(packed)), *await self._id_operations(client)]
+        await _session_items.append(client, self.agent_name, operations)
 
     async def _run_state(self, client: Client, *, remove: bool) -> dict[str, Any] | None:
-        parts, _ = await self._read(client, "/run_state")
+        parts, _ = await read_parts(client, self.agent_name, "/run_state")
         if not parts.get("/run_state"):
             return None
         ((tag, stored),) = parts["/run_state"].items()
@@ -195,7 +230,3 @@ class TallystickSession:
         if remove:
             await client.agent(self.agent_name).append(ops.delete(pointer("run_state", tag)))
         return cast("dict[str, Any]", state)
-
-
-def _tagged(value: JSON) -> JSON:
-    return {secrets.token_hex(6): value}

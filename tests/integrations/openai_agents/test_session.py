@@ -1,12 +1,13 @@
 """The methods of a session, on three nodes."""
 
 import asyncio
+import uuid
 
 import pytest
 from agents.memory import Session, SessionSettings
 
-from tallystick import Agent, Conflict, Invalid, QuotaExceeded
-from tallystick.integrations import _attempts
+from tallystick import Agent, Conflict, Invalid, ops, quote
+from tallystick.integrations import _attempts, _session_items, openai_agents
 from tallystick.integrations.openai_agents import TallystickSessions
 
 
@@ -92,15 +93,96 @@ async def test_4000_items_are_added_in_one_mutation(session, client):
     assert (await client.agent(session.agent_name).read(path="/count")).seq == 1
 
 
-async def test_a_full_session_refuses_items_and_can_still_be_read_and_cleared(session):
-    items = said(*["x" * 60_000] * 10)
-    for _ in range(27):
-        await session.add_items(items)
-    with pytest.raises(QuotaExceeded):
-        await session.add_items(items)
-    assert len(await session.get_items()) == 270
+async def test_a_session_goes_on_beyond_the_size_of_a_state(session, twin, client):
+    large = said("y" * 100_000)
+    items = said(*[f"{number:03}" * 20_000 for number in range(300)])
+    await session.add_items(large)
+    for start in range(0, 260, 10):
+        await session.add_items(items[start : start + 10])
+    await asyncio.gather(*((session, twin)[n % 2].add_items(items[260:270]) for n in range(4)))  # each finds it full
+    wanted = large + items[:260] + items[260:270] * 4
+
+    assert await twin.get_items() == wanted
+    assert await twin.get_items(200) == wanted[-200:]
+    agent = client.agent(session.agent_name)
+    await agent.compact()
+    assert len((await agent.read(path="/blocks/0")).state.popitem()[1]["payloads"]) == 1
     await session.clear_session()
+    assert [each async for each in client.agents()] == []
+
+
+@pytest.fixture
+def make_room(client, session, monkeypatch):
+    """Does what a full state does, with blocks of two items."""
+    monkeypatch.setattr(_session_items, "BLOCK_ITEMS", 2)
+    return lambda: _session_items._make_room(client, session.agent_name)
+
+
+async def test_items_in_blocks_are_read_popped_and_followed_by_new_ones(session, twin, make_room):
+    items = [*said(0, "x" * 100_000, 2), {"$payload": "odd"}, *said(4, 5, 6, 7, 8)]
     await session.add_items(items)
+    await make_room()
+    while items:
+        for limit in (None, 1, 3, len(items), len(items) + 1):
+            assert await twin.get_items(limit) == items[-(limit or 0) :]
+        assert await session.pop_item() == items.pop()
+        if len(items) == 3 and items[-1] != said("new")[0] and not await session.get_run_state():
+            await session.save_run_state({"added": True})
+            items += said("new", "newer")
+            await session.add_items(items[-2:])
+            await make_room()
+    assert (await session.pop_item(), await session.get_items()) == (None, [])
+    await session.add_items(said(1))
+    assert [await session.pop_item()] == said(1)
+
+
+async def test_the_payload_of_an_item_in_a_block_stays_referenced(session, client, make_room):
+    await session.add_items(said("x" * 100_000, 1))
+    await make_room()
+    await client.agent(session.agent_name).compact()
+    assert [payload.references > 0 async for payload in client.payloads.list()] == [True, True]
+
+
+async def test_items_that_changed_meanwhile_do_not_move_to_a_block(session, twin, make_room, monkeypatch):
+    async def refill():
+        await twin.clear_session()
+        await twin.add_items(said("c", "d"))
+
+    await session.add_items(said("a", "b"))
+    before_appends(monkeypatch, refill)
+    with pytest.raises(Invalid):
+        await make_room()
+    assert await session.get_items() == said("c", "d")
+
+
+async def test_sessions_are_listed_with_their_whole_ids(sessions, client, monkeypatch):
+    monkeypatch.setattr(openai_agents, "_PAGE", 2)
+    ids = ["", "ann@example.org", "a/b", "tenant:" + "é" * 40, "\ud83d" * 100]
+    for each in ids:
+        await sessions.session(each).add_items(said(1))
+    await sessions.session("p" * 300).save_run_state({})
+    await TallystickSessions(client, prefix="openai-agents/other/").session("o" * 300).add_items(said(1))
+    assert sorted([each async for each in sessions.session_ids()]) == sorted([*ids, "p" * 300])
+
+
+async def test_a_session_with_only_a_hash_of_its_id_is_listed_by_a_stand_in(sessions, client):
+    name = "openai-agents/" + quote("x" * 300, max_chars=186)
+    await client.agent(name).append(ops.append("/items", {"0" * 12: said(1)[0]}), ops.increment("/count"))
+    (stand_in,) = [each async for each in sessions.session_ids()]
+    await sessions.session(stand_in).add_items(said(2))
+    await sessions.session("x" * 300).add_items(said(3))
+    assert await sessions.session(stand_in).get_items() == said(1, 2, 3)
+    assert [each async for each in sessions.session_ids()] == ["x" * 300]
+
+
+async def test_a_uuid_or_a_number_is_an_id_and_closing_a_session_leaves_it_usable(sessions):
+    for each in (uuid.uuid4(), 7):
+        await sessions.session(each).add_items(said(each))
+        sessions.session(each).close()
+        await sessions.session(each).close()
+        assert await sessions.session(str(each)).get_items() == said(each)
+    with pytest.raises(Invalid, match="not NoneType"):
+        sessions.session(None)
 
 
 async def test_an_item_that_is_not_json_stores_none_of_its_call(session):
