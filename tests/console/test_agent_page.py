@@ -258,3 +258,16 @@ def test_stored_text_is_text(tab, client):
         expect(part.get_by_role("tabpanel")).to_contain_text("<img src=x onerror=")
     expect(page.locator(".ts-page img")).to_have_count(0)
     tab.screenshots("agent-odd")
+
+
+def test_a_session_of_a_framework_is_shown_as_a_conversation(tab, client):
+    agent = client.agent("openai-agents/ann")
+    for number, (role, words) in enumerate([("user", "Où est mon colis ?"), ("assistant", HOSTILE)]):
+        agent.append(ops.append("/items", {f"{number:012}": {"role": role, "content": words}}), ops.increment("/count"))
+    page = tab.open(agent_path(client.namespace, agent.name))
+    point = point_of(page)
+    for words in ("Conversation of OpenAI Agents SDK", "Où est mon colis ?", HOSTILE_SHOWN, "Stored state"):
+        expect(point).to_contain_text(words)
+    tab.screenshots("agent-conversation")
+    enter(page, "Go to", "1")
+    expect(point).not_to_contain_text("assistant")

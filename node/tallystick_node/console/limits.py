@@ -28,6 +28,9 @@ REFUSED_RETRY_S: Final = 15.0
 AGENT_ROWS: Final = 12
 """Rows in one page of a list on the agent page."""
 
+CONVERSATION_MESSAGES: Final = 100
+"""The newest messages of a framework's thread or session that the agent page shows."""
+
 AGENT_ITEMS: Final = 1000
 """Steps, questions, recorded reads and members of a state that the agent page reads, of each."""
 

@@ -43,7 +43,7 @@ def test_without_write_nothing_can_be_changed(cluster, endpoints, namespace):
     with cluster.connect(namespace) as client, start("-e", endpoints, "-n", namespace, mode="legacy") as host:
         client.agent("a").append(ops.set("/n", 1))
         tools = host.request("list_tools").tools
-        assert len(tools) == 11 and not WRITING & {each.name for each in tools}
+        assert len(tools) == 12 and not WRITING & {each.name for each in tools}
         for tool in WRITING:
             with pytest.raises(MCPError, match="read-only"):
                 host.call(tool, agent="a", operations=[{"op": "set", "path": "/n", "value": 2}])

@@ -12,6 +12,7 @@ from tallystick._model.binary import to_stored
 from tallystick._model.log import STATE, DecidedMutation, Operation, OperationKind
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.history.diff import diff
+from tallystick.integrations._conversations import Message, conversation_of
 from tallystick.integrations.mcp._pages import list_page, part_at, pinned, time_text, value_page
 from tallystick.integrations.mcp._tool import Arguments, Limit, Number, OfAgent, Offset, Pointer, Record, Service, Tool
 
@@ -50,6 +51,40 @@ async def read_state(service: Service, given: ReadState) -> Record:
     snapshot = await service.agent(given).read(seq=given.seq, checkpoint=given.checkpoint, path=given.path)
     page = value_page(to_stored(snapshot.state), given.offset, service.chars)
     return {"seq": snapshot.seq} | (page if given.checkpoint is not None else pinned(page, seq=snapshot.seq))
+
+
+class ReadConversation(OfAgent):
+    seq: Number | None = Field(default=None, description="Read the conversation after this mutation.")
+    skip: Number = Field(default=0, description="Leave out this many of the newest messages.")
+    limit: Limit = 50
+    offset: Number | None = Field(
+        default=None, description="Return only the first message's text, from this character."
+    )
+
+
+async def read_conversation(service: Service, given: ReadConversation) -> Record:
+    """List the messages of a framework's thread or session, such as langgraph/THREAD/graph, newest first.
+
+    A text in `omitted` was too large: call again with the `skip` of its message and offset 0.
+    """
+    agent = service.agent(given)
+    snapshot = await agent.read(seq=given.seq)
+    found = await conversation_of(service.client, agent, snapshot.state, snapshot.seq, given.skip + given.limit + 1)
+    if found is None:
+        raise Invalid("this agent is no thread or session of a framework: use read_state")
+    messages = found.messages[::-1][given.skip :]
+    if given.offset is not None and messages:
+        page = value_page(messages[0].text, given.offset, service.chars)
+    else:
+        records = (each.to_json() | {"skip": skip} async for skip, each in _numbered(messages, given.skip))
+        page = await list_page("messages", records, given.limit, service.chars, lambda last: {"skip": last["skip"] + 1})
+    note = {"note": found.note} if found.note else {}
+    return {"seq": snapshot.seq, "framework": found.framework} | note | pinned(page, seq=snapshot.seq)
+
+
+async def _numbered(messages: list[Message], start: int) -> AsyncGenerator[tuple[int, Message], None]:
+    for pair in enumerate(messages, start):
+        yield pair
 
 
 class ReadLog(OfAgent):
@@ -170,6 +205,7 @@ async def list_branches(service: Service, given: ListBranches) -> Record:
 TOOLS: Final = (
     Tool(list_agents),
     Tool(read_state),
+    Tool(read_conversation),
     Tool(read_log),
     Tool(read_mutation),
     Tool(diff_states),

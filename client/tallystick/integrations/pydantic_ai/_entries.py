@@ -4,18 +4,22 @@
   a message keeps the order of its keys, and so the model gets the same prompt after a load.
 - `/ids` has a key for each entry, so that nodes can find the agent of an entry.
 - A fork begins with a copy of the entries that it keeps, under the same ids.
+- Pydantic AI writes bytes in a tool's result as Base64 text. The member `tallystick_bytes` of such a message lists
+  their places, so that they are bytes again after a load. Pydantic AI ignores that member.
 """
 
 from __future__ import annotations
 
+import base64
+import json
 import threading
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
-from contextlib import aclosing
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import aclosing, suppress
 from typing import Any, Final, NamedTuple, cast
 
 from pydantic_ai.conversation_store import ConversationEntry
-from pydantic_ai.messages import ModelMessagesTypeAdapter
+from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter
 
 from tallystick import ops
 from tallystick._client import Client
@@ -29,6 +33,8 @@ REMEMBERED: Final = 10_000
 """Entries whose agent a store remembers; the one used longest ago is dropped first."""
 
 _MAX_LIMIT: Final = 2**31 - 1  # more saves than a state can hold
+_BYTES: Final = "tallystick_bytes"
+_UNTYPED: Final = ("content", "metadata")  # the fields of a tool's result that may hold any value
 
 
 class Row(NamedTuple):
@@ -41,12 +47,42 @@ class Row(NamedTuple):
 
 def to_row(entry: ConversationEntry) -> Row:
     """Serialize an entry."""
-    return Row(entry.id, entry.parent_id, ModelMessagesTypeAdapter.dump_json([entry.message])[1:-1].decode())
+    text = ModelMessagesTypeAdapter.dump_json([entry.message])[1:-1].decode()
+    places = [
+        place
+        for index, part in enumerate(entry.message.parts)
+        for field in _UNTYPED
+        for place in _places_of_bytes(getattr(part, field, None), [index, field])
+    ]
+    return Row(entry.id, entry.parent_id, f'{text[:-1]},"{_BYTES}":{json.dumps(places)}}}' if places else text)
+
+
+def _places_of_bytes(value: object, place: list[int | str]) -> Iterator[list[int | str]]:
+    if isinstance(value, bytes):
+        yield place
+    elif isinstance(value, list | tuple):
+        for index, each in enumerate(value):
+            yield from _places_of_bytes(each, [*place, index])
+    elif isinstance(value, dict):
+        for key, each in value.items():
+            if isinstance(key, str | int):
+                yield from _places_of_bytes(each, [*place, str(key)])
+
+
+def _restore_bytes(message: ModelMessage, text: str) -> None:
+    for index, *keys, last in json.loads(text).get(_BYTES, ()) if _BYTES in text else ():
+        holder: Any = vars(message.parts[index])
+        with suppress(LookupError, TypeError, ValueError):  # Pydantic AI has made an object of the dict around them
+            for key in keys:
+                holder = holder[key]
+            holder[last] = base64.urlsafe_b64decode(holder[last])
 
 
 def to_entries(rows: Sequence[Row]) -> list[ConversationEntry]:
     """Deserialize entries."""
     messages = ModelMessagesTypeAdapter.validate_json("[" + ",".join(row.message for row in rows) + "]")
+    for row, message in zip(rows, messages, strict=True):
+        _restore_bytes(message, row.message)
     return [
         ConversationEntry(id=row.id, parent_id=row.parent_id, message=message)
         for row, message in zip(rows, messages, strict=True)

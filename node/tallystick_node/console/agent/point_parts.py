@@ -13,6 +13,7 @@ from tallystick import DecidedMutation
 from tallystick.history import diff
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.agent import summaries
+from tallystick_node.console.agent.conversation import draw_conversation
 from tallystick_node.console.agent.log_reads import Head, read_head
 from tallystick_node.console.agent.points import find_point, outside
 from tallystick_node.console.agent.rows import Pages, Row, Rows
@@ -67,14 +68,18 @@ def _draw_mutation(visit: Visit, decided: DecidedMutation) -> None:
 
 
 def state_part(visit: Visit, is_shown: Callable[[], bool]) -> None:
-    """Draw the state at the selected point."""
+    """Draw the state at the selected point, below its conversation if it has one."""
 
     async def draw(_: Head) -> None:
         if (point := visit.point) is not None:
-            value.set(await visit.state(point))
+            state = await visit.state(point)
+            await draw_conversation(visit, messages, state, point.seq)
+            value.set(state)
             value.tree.visible = True
 
     visit.follow(lambda: visit.point.key if visit.point and is_shown() else None, draw)
+    messages = ui.element().classes("ts-facts")
+    messages.visible = False
     value = JsonValue({})
     value.tree.visible = False
 
