@@ -10,11 +10,14 @@ import subprocess
 import sys
 
 import pytest
+from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
 from tallystick import Invalid, NotFound
+from tallystick.integrations.langgraph import interrupts
 from tests.integrations.langgraph.graphs import Log, chain, say, thread
 from tests.wait import until
 
@@ -174,3 +177,74 @@ def test_any_value_can_be_asked(saver, blocking_client, value, shown):
 def test_questions_can_be_turned_off(new_saver, blocking_client):
     chain(new_saver(questions=False), ask=asks("?")).invoke({"log": []}, thread())
     assert open_values(blocking_client) == []
+
+
+APPROVAL = {
+    "action_requests": [{"name": "refund", "args": {"order": 7}}, {"name": "mail", "args": {}}],
+    "review_configs": [
+        {"action_name": "refund", "allowed_decisions": ["approve", "reject"]},
+        {"action_name": "mail", "allowed_decisions": ["edit", "respond"]},
+    ],
+}
+DECIDED = {"decisions": [{"type": "approve"}, {"type": "edit", "edited_action": {"name": "mail", "args": {"to": "a"}}}]}
+
+
+def test_an_approval_takes_only_an_allowed_decision_for_each_call(saver, blocking_client):
+    chain(saver, ask=asks(APPROVAL)).invoke({"log": []}, thread())
+    approve, edit = DECIDED["decisions"]
+    wrong = [
+        [approve],
+        [approve, edit, edit],
+        [edit, approve],
+        [approve, {"type": "edit"}],
+        [approve, {"type": "respond"}],
+    ]
+    for each in (True, {}, *({"decisions": decisions} for decisions in wrong)):
+        with pytest.raises(Invalid, match="does not fit"):
+            answer(blocking_client, each)
+    answer(blocking_client, DECIDED)
+    assert saver.wait_for_answers(thread(), timeout_s=0).resume.popitem()[1] == DECIDED
+
+
+@pytest.mark.parametrize("value", [{"action_requests": [], "review_configs": []}, {**APPROVAL, "review_configs": [1]}])
+def test_a_value_that_only_resembles_an_approval_takes_any_answer(saver, blocking_client, value):
+    chain(saver, ask=asks(value)).invoke({"log": []}, thread())
+    answer(blocking_client, "any")
+    assert saver.wait_for_answers(thread(), timeout_s=0).resume.popitem()[1] == "any"
+
+
+@pytest.mark.parametrize("first", [DECIDED, True])
+def test_an_approval_without_its_schema_keeps_only_an_answer_that_fits(saver, blocking_client, monkeypatch, first):
+    with monkeypatch.context() as older:
+        older.setattr(interrupts, "approval_schema", lambda _: None)
+        chain(saver, ask=asks(APPROVAL)).invoke({"log": []}, thread())
+    answer(blocking_client, first)
+    if first is True:
+        with pytest.raises(TimeoutError):
+            saver.wait_for_answers(thread(), timeout_s=0)
+        with pytest.raises(Invalid, match="does not fit"):
+            answer(blocking_client, first)
+        answer(blocking_client, DECIDED)
+    assert saver.wait_for_answers(thread(), timeout_s=0).resume.popitem()[1] == DECIDED
+
+
+def test_langchain_s_middleware_goes_on_after_a_wrong_answer(saver, blocking_client):
+    agents, middleware = (pytest.importorskip(f"langchain.{name}") for name in ("agents", "agents.middleware"))
+
+    class Model(GenericFakeChatModel):
+        def bind_tools(self, *_, **__):
+            return self
+
+    def refund(order: int) -> str:
+        """Pays the money back."""
+        return f"paid {order}"
+
+    call = AIMessage("", tool_calls=[{"name": "refund", "args": {"order": 7}, "id": "c"}])
+    asking = middleware.HumanInTheLoopMiddleware({"refund": True})
+    agent = agents.create_agent(Model(messages=iter([call, "done"])), [refund], middleware=[asking], checkpointer=saver)
+    agent.invoke({"messages": ["refund 7"]}, thread())
+    with pytest.raises(Invalid, match="does not fit"):
+        answer(blocking_client, value=True)
+    answer(blocking_client, {"decisions": [{"type": "approve"}]})
+    state = agent.invoke(saver.wait_for_answers(thread(), timeout_s=0), thread())
+    assert [each.content for each in state["messages"]] == ["refund 7", "", "paid 7", "done"]

@@ -9,8 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, cast
 
+import ormsgpack
 from langgraph.checkpoint.base import WRITES_IDX_MAP, PendingWrite
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
@@ -24,11 +26,13 @@ from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import MAIN, Consistency, Operation
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
+from tallystick.integrations._conversations.msgpack import unpack_plain
 from tallystick.integrations.langgraph import checkpoints, reading, values, writes
+from tallystick.integrations.langgraph.approvals import approval_schema
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.state import Cache, read_state
 from tallystick.integrations.langgraph.writes import TaskWrites
-from tallystick.runs.question import QUESTION_BYTES, Question, schema_of
+from tallystick.runs.question import QUESTION_BYTES, Question, check_answer, schema_of
 from tallystick.runs.questions import ID_CHARS, asking, question_log, stored_question
 
 HIDDEN: Final = "(encrypted: read it with the graph's get_state)"
@@ -58,7 +62,7 @@ def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt) -
     """Return the question for an interrupt. Without a schema that nodes can check, any JSON is an answer."""
     schema: JSON = {}
     with suppress(Invalid):
-        schema = schema_of(getattr(interrupt, "response_schema", None) or {})
+        schema = schema_of(getattr(interrupt, "response_schema", None) or approval_schema(interrupt.value) or {})
     return Question(
         id=quote(interrupt.id, max_chars=ID_CHARS),
         agent=place.graph_agent,
@@ -73,10 +77,15 @@ def question_of(serde: SerializerProtocol, place: Place, interrupt: Interrupt) -
 def _shown(value: object) -> JSON:
     """Return a value as JSON, or else the start of its text."""
     with suppress(Invalid, ValueError):
-        text = encode(to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: type(other).__name__))
+        text = encode(to_jsonable_python(value, bytes_mode="base64", fallback=_shown_object))
         if len(text) <= _PART_BYTES and b'"$payload"' not in text:
             return decode(text)
     return repr(value)[:_SHOWN_CHARS]
+
+
+def _shown_object(other: object) -> object:
+    """`copy_threads` hands over objects unopened."""
+    return unpack_plain(ormsgpack.packb(other)) if isinstance(other, ormsgpack.Ext) else type(other).__name__
 
 
 async def put_writes(
@@ -122,11 +131,27 @@ async def wait(
     client: Client, cache: Cache, serde: SerializerProtocol, place: Place, timeout_s: float | None
 ) -> Command[Any] | None:
     """Wait for the answers to the interrupts of a thread, and return the command with them; None if it has none."""
-    agent, answers = client.agent(place.agent), {}
-    for interrupt_id, asked in (await ask_open(client, cache, serde, place)).items():
-        schema = cast("Mapping[str, JSON]", asked.response_schema)
-        answers[interrupt_id] = await agent.ask(asked.value, id=asked.id, response_schema=schema, timeout_s=timeout_s)
+    asked = await ask_open(client, cache, serde, place)
+    answers = {key: await _answer(client, place, question, timeout_s) for key, question in asked.items()}
     return Command(resume=answers) if answers else None
+
+
+async def _answer(client: Client, place: Place, question: Question, timeout_s: float | None) -> Any:
+    """Wait for an answer that fits. If the question was asked without its schema and got another, ask it again."""
+    agent, schema = client.agent(place.agent), cast("Mapping[str, JSON]", question.response_schema)
+    if schema:
+        state, _ = await read_state(client, question_log(place.agent, question.id))
+        if (stored := stored_question(state)) is not None and _lacks_only_schema(stored, question):
+            answer = await agent.ask(question.value, id=question.id, response_schema={}, timeout_s=timeout_s)
+            with suppress(Invalid):
+                return check_answer(question, answer)
+            await _end(client, place, [question.id])
+    return await agent.ask(question.value, id=question.id, response_schema=schema, timeout_s=timeout_s)
+
+
+def _lacks_only_schema(stored: Question, question: Question) -> bool:
+    """Version 0.2 asked for approvals without a schema. Replacing such a question would drop its answer."""
+    return stored.is_same(replace(question, response_schema={}))
 
 
 async def ask_open(client: Client, cache: Cache, serde: SerializerProtocol, place: Place) -> dict[str, Question]:
@@ -184,7 +209,8 @@ async def _ask(
             return
         for question in list(new.values()):
             state, _ = await read_state(client, question_log(place.agent, question.id))
-            if (stored := stored_question(state)) is not None and stored.is_same(question):
+            stored = stored_question(state)
+            if stored is not None and (stored.is_same(question) or _lacks_only_schema(stored, question)):
                 del new[question.id]
             elif stored is not None:
                 await _end(client, place, [question.id])
