@@ -10,11 +10,12 @@ from typing import Annotated, TypedDict
 import ormsgpack
 import pydantic
 import pytest
+from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, ToolMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import MessagesState, add_messages
-from langgraph.types import Overwrite
+from langgraph.types import Command, Overwrite
 
 import tallystick
 from tallystick.integrations._conversations import langgraph as decoder
@@ -121,6 +122,26 @@ async def test_a_delta_channel_has_the_messages_of_get_state(
         await check()
     await async_saver.aprune(["t"])
     await check()
+
+
+async def test_a_deep_agent_s_thread_is_shown_after_an_approval(async_saver, client):
+    class Model(GenericFakeChatModel):
+        def bind_tools(self, *_, **__):
+            return self
+
+    def refund(order: int) -> str:
+        """Pays the money back."""
+        return "paid"
+
+    model = Model(
+        messages=iter([AIMessage("", tool_calls=[{"name": "refund", "args": {"order": 7}, "id": "c"}]), "Done"])
+    )
+    create = pytest.importorskip("deepagents").create_deep_agent
+    agent = create(model, [refund], interrupt_on={"refund": True}, checkpointer=async_saver)
+    await agent.ainvoke({"messages": ["Refund 7"]}, thread())
+    await agent.ainvoke(Command(resume={"decisions": [{"type": "approve"}]}), thread())
+    wanted = ["user: Refund 7", 'tool call (refund): {"order": 7}', "tool result (refund): paid", "assistant: Done"]
+    assert await lines(client, GRAPH) == wanted
 
 
 async def test_a_delta_channel_whose_start_is_gone_says_so(async_saver, client):
