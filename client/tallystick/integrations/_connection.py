@@ -84,7 +84,7 @@ class Connection:
         self._is_owner = not isinstance(store, Client | SyncClient)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._portal: Portal | None = None
-        self._finalizers: list[weakref.finalize[..., Self]] = []
+        self._finalizers: list[weakref.finalize[..., Connection]] = []
         self._on_loop: Client | None = None
         self._on_thread: Client | None = None
         if isinstance(store, SyncClient):

@@ -59,7 +59,7 @@ def print_conversation(found: Conversation) -> None:
     """Print the messages and values. Their text is indented, so that it cannot pass for another message."""
     out = console()
     earlier = "Earlier messages are left out; `tallystick agent conversation --last` shows more."
-    for remark in filter(None, [found.note, found.has_earlier and earlier]):
+    for remark in filter(None, [found.note, earlier if found.has_earlier else ""]):
         out.print(Text(remark, style="dim"), soft_wrap=True)
     parts = [(each.heading, _STYLES.get(each.role, "bold magenta"), each.text) for each in found.messages]
     parts += [(f"value of {name}", "bold", text) for name, text in found.values.items()]

@@ -81,7 +81,7 @@ class _Listed(NamedTuple):
 class _Items:
     """One listing of a store's items.
 
-    `search` does not tell times to live, and in SQL its pages may miss items that were written at the same time. So
+    `search` does not return times to live, and in SQL its pages may miss items that were written at the same time. So
     the stores that are known are listed by their keys.
     """
 
