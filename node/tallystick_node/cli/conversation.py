@@ -24,7 +24,7 @@ _STYLES = {"user": "bold green", "assistant": "bold blue"}
 @branch_option
 @connection_options
 def show_conversation(connection: Connection, name: str, last: int, at_seq: int | None, branch: str) -> None:
-    """Show the newest messages of a framework's thread or session."""
+    """Show the messages of a thread or session."""
     asyncio.run(_show(connection, name, branch, at_seq, last))
 
 
