@@ -5,6 +5,7 @@ Each folder here has the tests of one integration, and a `versions.toml`:
     extra = "mcp"                           # of pyproject.toml
     typed = ["client/tallystick/integrations/mcp"]    # checked by mypy with the newest versions
     tests = ["trio"]                        # further packages that the tests need
+    newest_tests = ["numpy"]                # those that are left out with the oldest versions
     [oldest]                                # the oldest versions that the extra allows
     mcp = "2.0.0"
     [newest]                                # the newest that were tested
@@ -38,10 +39,13 @@ def settings(name):
     return tomllib.loads((HERE / name / "versions.toml").read_text())
 
 
-def install(name, versions):
-    """Creates or updates an environment, and returns its Python. `versions` is oldest, newest or today."""
+def install(name, versions, *, name_suffix="", more=()):
+    """Creates or updates an environment, and returns its Python. `versions` is oldest, newest or today.
+
+    With a suffix, it is an environment of its own, which may have more packages.
+    """
     wanted = settings(name)
-    folder = ROOT / "build" / "integrations" / f"{name}-{versions}"
+    folder = ROOT / "build" / "integrations" / f"{name}-{versions}{name_suffix}"
     python = folder / "bin" / "python"
     uv = [sys.executable, "-m", "uv", "--quiet"]
     if not python.exists():
@@ -53,8 +57,12 @@ def install(name, versions):
     else:
         packages = [f"{package}=={version}" for package, version in wanted[versions].items()]
         packages += ["--exclude-newer", RELEASED_UNTIL]
+    if versions != "oldest":
+        packages += [
+            each.partition("==")[0] if versions == "today" else each for each in wanted.get("newest_tests", ())
+        ]
     project = ["-e", f"{ROOT}[{wanted['extra']}]"]
-    command = [*uv, "pip", "install", "--python", python, *project, *packages, *tools, *wanted.get("tests", ())]
+    command = [*uv, "pip", "install", "--python", python, *project, *packages, *tools, *wanted.get("tests", ()), *more]
     subprocess.run(command, check=True)
     return python
 

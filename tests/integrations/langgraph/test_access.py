@@ -6,7 +6,7 @@ from langgraph.types import interrupt
 
 from tallystick.integrations.langgraph import TallystickSaver, TallystickStore
 from tests.cluster.harness.access import AccessCluster, grant
-from tests.integrations.langgraph.graphs import chain, thread
+from tests.integrations.langgraph.graphs import chain, delta_state, say, thread
 
 
 async def test_a_grant_for_the_prefixes_is_enough(tmp_path):
@@ -21,7 +21,7 @@ async def test_a_grant_for_the_prefixes_is_enough(tmp_path):
             await graph.ainvoke({"log": []}, thread())
             (question,) = [each async for each in person.questions()]
             await person.answer(question.id, "yes")
-            assert await graph.ainvoke(await saver.await_for_answers(thread()), thread()) == {"log": ["yes"]}
+            assert await saver.aresume(graph, await saver.await_for_answers(thread()), thread()) == {"log": ["yes"]}
 
             await graph.ainvoke({"log": []}, thread())
             await saver.acopy_thread("t", "copy")
@@ -29,6 +29,12 @@ async def test_a_grant_for_the_prefixes_is_enough(tmp_path):
             assert len([each async for each in saver.alist(None)]) == 2
             await saver.adelete_thread("t")
             assert [each.agent async for each in person.questions()] == ["langgraph/copy/graph"]
+
+            for _ in range(3):
+                await chain(saver, delta_state(3), a=say("a")).ainvoke({"log": ["x"]}, thread("delta"))
+            await chain(saver, delta_state(1000), a=say("a")).ainvoke({"log": ["x"]}, thread("delta"))
+            (hold,) = [each async for each in app.agent("langgraph/delta/graph").branches() if each.name != "main"]
+            assert hold.fork_seq > 10
 
             await store.aput(("users", "1"), "name", {"text": "a"})
             assert [item.key for item in await store.asearch(("users",))] == ["name"]

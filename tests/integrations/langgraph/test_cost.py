@@ -136,3 +136,15 @@ def test_history_and_delta_channels_are_read_in_pages(saver, requests):
     requests.clear()
     assert len(list(saver.list(thread(checkpoint_ns="")))) == 36
     assert len(requests) <= 5
+
+
+def test_the_newest_checkpoints_of_all_threads_are_found_without_reading_each_thread(saver, requests):
+    configs = {n: put(saver, thread(f"{n:02}"), {"n": n}) for n in range(30)}
+    for n in (7, 20, 7):
+        configs[n] = put(saver, configs[n], {"n": n})
+    requests.clear()
+
+    found = [each.checkpoint["channel_values"]["n"] for each in saver.list(None, limit=4)]
+
+    assert found == [7, 20, 7, 29]
+    assert requests.names.count("ListMutationsRequest") == 3

@@ -217,18 +217,20 @@ def test_a_listing_continues_while_checkpoints_are_removed(saver):
     assert [each.checkpoint["channel_values"]["n"] for each in (first, *listed)] == [*range(39, 3, -1), 2, 1, 0]
 
 
-def test_a_log_that_retention_has_shortened(saver, blocking_client):
+def test_a_log_that_retention_has_shortened(saver, new_saver, blocking_client):
     graphs = {"plain": chain(saver, a=say("a")), "delta": chain(saver, delta_state(1000), a=say("a"))}
     for name, graph in graphs.items():
         for turn in "xy":
             graph.invoke({"log": [turn]}, thread(name), durability="sync")
         agent = blocking_client.agent(f"langgraph/{name}/graph")
+        for hold in [each.name for each in agent.branches() if each.name != "main"]:  # older savers make none
+            blocking_client.agent(agent.name, branch=hold).delete_branch()
         agent.compact(before=agent.read().seq - 1)
 
     history = [each.values["log"] for each in graphs["plain"].get_state_history(thread("plain"))]
     assert history in ([list("xaya"), list("xay")], [list("xaya")])  # the last entry is a checkpoint, or a late write
     with pytest.raises(Compacted, match="delta channels"):
-        graphs["delta"].get_state(thread("delta"))
+        chain(new_saver(), delta_state(1000), a=say("a")).get_state(thread("delta"))
 
 
 def test_a_copy_continues_by_itself_without_repeating_effects(saver, blocking_client):

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
 
 from tallystick import ops
 from tallystick._client import Client
+from tallystick._model.listings import BranchInfo
 from tallystick._model.log import Operation
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, Reason
-from tallystick.integrations.langgraph import items
+from tallystick.integrations.langgraph import holds, items
+from tallystick.integrations.langgraph.history import Changed, Entry, History
 from tallystick.integrations.langgraph.names import Place, whole
+from tallystick.integrations.langgraph.runs import Run
 from tallystick.integrations.langgraph.state import NO_TOKEN, Cache, Channel, Newest, newest_of, read_state, run_path
 from tallystick.integrations.langgraph.values import Value
 from tallystick.runs.questions import question_log
@@ -33,13 +36,28 @@ _OPERATIONS: Final = 2000
 
 @dataclass(frozen=True, slots=True)
 class Serialized:
-    """A checkpoint. `record` has the blobs of the checkpoint without its values, and of its metadata."""
+    """A checkpoint. `record` has the blobs of the checkpoint without its values, and of its metadata.
+
+    Attributes:
+        notes: optional members of the state's `checkpoint` (`state.py`).
+    """
 
     id: str
     parent: str
     record: list[bytes]
     values: Mapping[str, Value]
     run_id: object = None
+    notes: Mapping[str, Any] = field(default_factory=dict)
+
+
+def delta_notes(checkpoint: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return which delta channels of a checkpoint are rebuilt from its ancestors, and which were never written."""
+    names = sorted((metadata.get("counters_since_delta_snapshot") or {}).keys() - checkpoint["channel_values"].keys())
+    notes = {
+        "deltas": [name for name in names if name in checkpoint["channel_versions"]],
+        "unwritten": [name for name in names if name not in checkpoint["channel_versions"]],
+    }
+    return {key: found for key, found in notes.items() if found}
 
 
 async def put(
@@ -56,6 +74,8 @@ async def put(
         if before.id == checkpoint.id or may_follow(before.id):
             try:
                 cache.keep(place.agent, await _send(client, place, before, checkpoint))
+            except Changed:
+                pass
             except Invalid as error:
                 if error.reason is not Reason.INVALID_OPERATION or not error.metadata["path"].startswith("/token/"):
                     raise
@@ -69,6 +89,7 @@ async def put(
 
 
 async def _send(client: Client, place: Place, before: Newest, checkpoint: Serialized) -> Newest:
+    checkpoint, replaced = await _with_hold(client, place, before, checkpoint)
     operations, after = await change(client, before, checkpoint)
     if before.token == NO_TOKEN:
         operations += [ops.set("/thread", whole(place.thread_id)), ops.set("/ns", whole(place.ns))]
@@ -77,7 +98,23 @@ async def _send(client: Client, place: Place, before: Newest, checkpoint: Serial
     ended = {id_ for key in before.asked.copy() if key not in after.asked for id_ in before.asked[key]}
     ended -= {id_ for ids in after.asked.values() for id_ in ids}
     await append(client, place, operations, ended)
+    await holds.release(client, replaced)
     return after
+
+
+async def _with_hold(
+    client: Client, place: Place, before: Newest, checkpoint: Serialized
+) -> tuple[Serialized, list[BranchInfo]]:
+    """Hold the ancestors that a checkpoint needs, unless its parent's hold fits. Also return the replaced holds."""
+    follows = checkpoint.parent == before.id
+    needed = set(checkpoint.notes.get("deltas", ()))
+    if follows and not needed and (needed := set(before.deltas - checkpoint.values.keys())):
+        # In some versions of LangGraph, the metadata of an update do not name the delta channels.
+        checkpoint = replace(checkpoint, notes={**checkpoint.notes, "deltas": sorted(needed)})
+    if (needed == before.deltas) if follows else not needed:
+        return checkpoint, []
+    entry = Entry(place.agent, 0, {"id": checkpoint.id, "parent": checkpoint.parent})
+    return checkpoint, await holds.place(client, await History.read(client, place.agent), entry, needed)
 
 
 async def append(client: Client, place: Place, operations: list[Operation], ended: Collection[str]) -> None:
@@ -110,12 +147,13 @@ async def change(client: Client, before: Newest, checkpoint: Serialized) -> tupl
             channels[name] = Channel(value, stored, items.json_bytes(stored))
         else:
             channels[name] = before.channels[name]
-    after = Newest(checkpoint.id, token, channels)
+    after = Newest(checkpoint.id, token, channels, deltas=frozenset(checkpoint.notes.get("deltas", ())))
     return operations + _without_older(before, after), after
 
 
 def _description(checkpoint: Serialized, record: items.Added) -> dict[str, object]:
     return {
+        **checkpoint.notes,
         "id": checkpoint.id,
         "parent": checkpoint.parent,
         "channels": [[name, value.is_list] for name, value in checkpoint.values.items()],
@@ -135,6 +173,14 @@ def _edits(old: Mapping[str, Channel], new: Mapping[str, Value]) -> dict[str, it
     if size_bytes <= STATE_BYTES and sum(edit.count for edit in edits.values()) <= _OPERATIONS:
         return edits
     return {name: items.replacement(old[name].items if name in old else (), new[name].blobs) for name in new}
+
+
+async def withdraw(client: Client, place: Place, run: Run) -> None:
+    """End the questions that a refused run asked under checkpoints that were never stored."""
+    for checkpoint_id in run.asked.keys() - {run.loaded, run.stored}:
+        if ended := run.asked.pop(checkpoint_id, None):
+            gone = {quote(checkpoint_id): None}
+            await append(client, place, [ops.merge("", {"writes": gone, "asked": gone})], ended)
 
 
 def _without_older(before: Newest, after: Newest) -> list[Operation]:

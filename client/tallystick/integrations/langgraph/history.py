@@ -6,7 +6,7 @@ The writes of a checkpoint are those after it in the log, and those that came ea
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import groupby
@@ -16,12 +16,14 @@ from tallystick._client import Client
 from tallystick._model.log import Consistency, DecidedMutation
 from tallystick._model.names import quote
 from tallystick.errors import Compacted, NotFound
-from tallystick.integrations.langgraph import writes
+from tallystick.integrations.langgraph import runs, writes
 from tallystick.integrations.langgraph.state import State, id_of, read_state
 from tallystick.integrations.langgraph.writes import Group
 
 _FIRST_PAGE: Final = 32
 _PAGE: Final = 500
+_OBJECT_BYTES: Final = 1024
+"""Memory of an entry or a group beside its blobs, roughly."""
 
 
 class Changed(Exception):
@@ -56,6 +58,7 @@ class History:
         entries: the checkpoints that were found so far, newest first.
         later: by the key of a checkpoint, its groups of writes that were found so far, newest first.
         is_cut_by_retention: the log ended earlier than this saver left it.
+        size_bytes: the memory of what was found so far, roughly.
     """
 
     def __init__(self, agent: str, state: State, seq: int) -> None:
@@ -63,7 +66,10 @@ class History:
         self.entries: list[Entry] = []
         self.later: defaultdict[str, list[Group]] = defaultdict(list)
         self.is_cut_by_retention = False
+        self.size_bytes = 0
         self._by_id: dict[str, Entry] = {}
+        self._children: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
+        self._last_hash = b""
         cut = state.get("cut", {})
         self._older: str | None = agent + cut["older"] if cut.get("older") else None
         self._log, self._first_seq, self._unread_seq = agent, cut.get("seq", 0), seq
@@ -104,10 +110,56 @@ class History:
         except Compacted as error:
             await self._begin_later(client, int(error.metadata["oldest_seq"]))
             return True
+        self._last_hash = self._last_hash or page[-1].hash
         for mutation in reversed(page):
             self._add(mutation)
         self._unread_seq = after_seq
         return True
+
+    async def catch_up(self, client: Client) -> bool:
+        """Add what was appended since `seq`; `state` stays. Return False if the history must be read anew instead."""
+        log = client.agent(self.agent).log(after_seq=self.seq - 1, limit=_PAGE, consistency=Consistency.LINEARIZABLE)
+        try:
+            page = [mutation async for mutation in log]
+        except (Compacted, NotFound):
+            return False
+        if not 0 < len(page) < _PAGE or page[0].hash != self._last_hash:
+            return False
+        newer = History(self.agent, {}, 0)
+        for mutation in reversed(page[1:]):
+            if any(operation.path == "/cut" for operation in mutation.operations):
+                return False
+            newer._add(mutation)
+        if not self._by_id.keys().isdisjoint(newer._by_id):
+            return False
+        self.entries[:0] = newer.entries
+        self._by_id.update(newer._by_id)
+        for entry in newer.entries:
+            self._children[entry.parent].append(entry.stored)
+        for key, groups in newer.later.items():
+            self.later[key][:0] = groups
+        self.seq, self._last_hash, self.size_bytes = page[-1].seq, page[-1].hash, self.size_bytes + newer.size_bytes
+        return True
+
+    async def ancestors(
+        self, client: Client, entry: Entry, channels: Collection[str]
+    ) -> tuple[list[tuple[Entry, set[str]]], set[str]]:
+        """Return the ancestors that rebuild delta channels, newest first, each with the channels that need it.
+
+        A channel begins at its last snapshot, or where it was not written yet. Also return the channels for which an
+        ancestor is missing.
+        """
+        chain: list[tuple[Entry, set[str]]] = []
+        left, seen = set(channels), {entry.id}
+        while left and entry.parent and entry.parent not in seen:
+            parent = await self.find(client, entry.parent)
+            if parent is None:
+                return chain, left
+            entry = parent
+            seen.add(entry.id)
+            chain.append((entry, left))
+            left = left.difference([name for name, _ in entry.stored["channels"]], entry.stored.get("unwritten", ()))
+        return chain, set()
 
     async def states(self, client: Client, entries: Sequence[Entry]) -> AsyncGenerator[tuple[Entry, State], None]:
         """Yield these checkpoints with their states."""
@@ -128,7 +180,15 @@ class History:
         return [state async for _, state in self.states(client, [entry])][0]  # noqa: RUF015 - `anext` would leave it open
 
     async def groups(self, client: Client, checkpoint_id: str, state: State) -> list[Group]:
-        """Return the groups of writes of a checkpoint, oldest first. The log must be read back to `state`."""
+        """Return the groups of writes of a checkpoint, oldest first, without those of refused runs.
+
+        The log must be read back to `state`.
+        """
+        groups = await self.all_groups(client, checkpoint_id, state)
+        return runs.not_refused(self._children.get(checkpoint_id, []), groups)
+
+    async def all_groups(self, client: Client, checkpoint_id: str, state: State) -> list[Group]:
+        """Do the same as `groups`, but leave out none."""
         key = quote(checkpoint_id)
         if writes.has_more(state, key):
             await self.read_all(client)
@@ -156,11 +216,14 @@ class History:
                 self._add_entry(mutation.seq, cast("dict[str, Any]", operation.value))
             elif added := writes.added_by(operation):
                 self.later[added[0]].append(added[1])
+                self.size_bytes += _OBJECT_BYTES + len(operation.value_json)
 
     def _add_entry(self, seq: int, stored: dict[str, Any]) -> None:
         if stored["id"] not in self._by_id:
             self._by_id[stored["id"]] = entry = Entry(self._log, seq, stored)
             self.entries.append(entry)
+            self._children[entry.parent].append(stored)
+            self.size_bytes += _OBJECT_BYTES + sum(map(len, stored["record"]))
 
     async def _begin_later(self, client: Client, oldest_seq: int) -> None:
         """Continue with a log whose start is gone: by a retention policy, unless a saver has just removed it."""

@@ -2,6 +2,7 @@
 
 PREFIX/THREAD/graph              the checkpoints of the graph
 PREFIX/THREAD/subgraph/NS        those of one namespace of a subgraph
+PREFIX/THREAD/claim              only a lease, which a run holds while it resumes the thread (`claims.py`)
 .../kept-RANDOM                  older checkpoints of either, after others were removed (`removal.py`)
 .../effects-DIGEST               the steps that ran under one checkpoint (`effects.py`)
 """
@@ -62,6 +63,10 @@ class Names:
         thread = self.thread(thread_id)
         graph = f"{thread}graph"
         return Place(str(thread_id), ns, f"{thread}subgraph/{quote(ns, max_chars=_NS_CHARS)}" if ns else graph, graph)
+
+    def claim(self, thread_id: object) -> str:
+        """Return the agent whose lease is the claim of a thread."""
+        return f"{self.thread(thread_id)}claim"
 
     def has_checkpoints(self, agent: str) -> bool:
         """Return whether an agent below the prefix is that of a place."""

@@ -1,28 +1,32 @@
-"""Read checkpoints as blobs: one by its id, those that match a filter, or the history of delta channels."""
+"""Read checkpoints as blobs: one by its id, or those that match a filter."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from tallystick._client import Client
-from tallystick.errors import Compacted, Conflict
+from tallystick.errors import Conflict
 from tallystick.integrations.langgraph import items, values, writes
 from tallystick.integrations.langgraph.checkpoints import ATTEMPTS
 from tallystick.integrations.langgraph.history import Changed, Entry, History
 from tallystick.integrations.langgraph.state import Cache, Channel, State, channels_of, id_of, newest_of, read_newest
-from tallystick.integrations.langgraph.writes import Write
+from tallystick.integrations.langgraph.writes import Group, Write
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A checkpoint, and the id of the newest one of its agent. `record` is as in `Serialized`."""
+    """A checkpoint, and the id of the newest one of its agent. `record` is as in `Serialized`.
+
+    Attributes:
+        groups: its writes as they are stored.
+    """
 
     id: str
     parent: str
@@ -30,6 +34,7 @@ class Found:
     channels: Mapping[str, Channel]
     writes: list[Write]
     newest: str
+    groups: list[Group] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +90,9 @@ async def load(client: Client, history: History, entries: Sequence[Entry]) -> li
 
 async def _found(client: Client, history: History, state: State, channels: Mapping[str, Channel]) -> Found:
     stored = state["checkpoint"]
-    pending = await writes.resolve(client, await history.groups(client, stored["id"], state))
-    return Found(
-        stored["id"], stored["parent"], await record_of(client, stored), channels, pending, id_of(history.state)
-    )
+    groups = await history.groups(client, stored["id"], state)
+    record, pending = await record_of(client, stored), await writes.resolve(client, groups)
+    return Found(stored["id"], stored["parent"], record, channels, pending, id_of(history.state), groups)
 
 
 async def record_of(client: Client, stored: Mapping[str, Any]) -> list[bytes]:
@@ -125,63 +129,3 @@ async def _matches(client: Client, entry: Entry, wanted: Search) -> bool:
         return False
     metadata = await metadata_of(client, wanted.serde, entry) if wanted.metadata else {}
     return all(metadata.get(key) == value for key, value in wanted.metadata.items())
-
-
-async def ancestors(
-    client: Client, history: History, entry: Entry, channels: Sequence[str]
-) -> tuple[list[tuple[Entry, set[str]]], set[str]]:
-    """Return the ancestors from which delta channels are rebuilt, newest first, each with the channels that need it.
-
-    Also return the channels for which an ancestor is missing.
-    """
-    chain: list[tuple[Entry, set[str]]] = []
-    left, seen = set(channels), {entry.id}
-    while left and entry.parent and entry.parent not in seen:
-        parent = await history.find(client, entry.parent)
-        if parent is None:
-            return chain, left
-        entry = parent
-        seen.add(entry.id)
-        chain.append((entry, left))
-        left = left - {name for name, _ in entry.stored["channels"]}
-    return chain, set()
-
-
-async def delta_history(
-    client: Client, agent: str, checkpoint_id: str, channels: Sequence[str]
-) -> tuple[dict[str, values.Value], list[Write]]:
-    """Return the newest value of each channel among the ancestors of a checkpoint, and the writes since, oldest first.
-
-    Raises:
-        Compacted: a retention policy has removed some of them.
-    """
-
-    async def attempt() -> tuple[dict[str, values.Value], list[Write]]:
-        history = await History.read(client, agent)
-        entry = await history.find(client, checkpoint_id or id_of(history.state))
-        chain, broken = await ancestors(client, history, entry, channels) if entry else ([], set[str]())
-        if broken and history.is_cut_by_retention:
-            raise Compacted(
-                f"retention has removed checkpoints of agent {agent!r} that the delta channels {sorted(broken)} need",
-                metadata={"agent": agent, "oldest_seq": str(history.entries[-1].seq)},
-            )
-        return await _replay(client, history, chain)
-
-    return await repeating(agent, attempt)
-
-
-async def _replay(
-    client: Client, history: History, chain: list[tuple[Entry, set[str]]]
-) -> tuple[dict[str, values.Value], list[Write]]:
-    seeds: dict[str, values.Value] = {}
-    found: list[Write] = []
-    oldest: State = {}
-    for entry, channels in reversed(chain):
-        stored = [name for name, _ in entry.stored["channels"] if name in channels]
-        if stored or not oldest:
-            state = await history.state_of(client, entry)
-            oldest = oldest or state  # it has the writes that came before the part of the log that was read
-            there = await channels_of(client, state, {}) if stored else {}
-            seeds.update({name: there[name].value for name in stored})
-        found += await writes.resolve(client, await history.groups(client, entry.id, oldest), channels)
-    return seeds, found

@@ -10,6 +10,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final, TypeAlias
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
@@ -20,7 +21,7 @@ from tallystick._model.log import Consistency, Mutation, Operation, OperationKin
 from tallystick._model.names import quote
 from tallystick._model.owned_names import prefix_of_questions
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
-from tallystick.integrations.langgraph import checkpoints, reading, values, writes
+from tallystick.integrations.langgraph import checkpoints, holds, reading, values, writes
 from tallystick.integrations.langgraph.checkpoints import Serialized
 from tallystick.integrations.langgraph.history import Changed, Entry, History
 from tallystick.integrations.langgraph.names import KEPT, Names, effects_agent, whole
@@ -66,6 +67,8 @@ async def copy_thread(client: Client, names: Names, source_id: str, target_id: s
         copy = await client.agent(agent).copy_to(name)
         if names.has_checkpoints(name):
             await copy.append(ops.set("/thread", whole(target_id)))
+    for agent in filter(names.has_checkpoints, await agents_below(client, target)):  # branches are not copied
+        await reading.repeating(agent, partial(_hold_newest, client, agent, None))
 
 
 async def prune(client: Client, names: Names, serde: SerializerProtocol, thread_id: str) -> None:
@@ -76,7 +79,7 @@ async def prune(client: Client, names: Names, serde: SerializerProtocol, thread_
         return [] if entry is None else await _with_needed(client, serde, history, entry)
 
     for agent in filter(names.has_checkpoints, await agents_below(client, names.thread(thread_id))):
-        await _keep_only(client, agent, newest)
+        await _keep_only(client, serde, agent, newest)
 
 
 async def delete_runs(client: Client, names: Names, serde: SerializerProtocol, run_ids: Collection[str]) -> None:
@@ -104,19 +107,32 @@ async def delete_runs(client: Client, names: Names, serde: SerializerProtocol, r
         states = client.states(prefix=names.prefix, path=path, consistency=Consistency.LINEARIZABLE)
         agents.update([each.name async for each in states])
     for agent in sorted(filter(names.has_checkpoints, agents)):
-        await _keep_only(client, agent, others)
+        await _keep_only(client, serde, agent, others)
 
 
 async def _with_needed(client: Client, serde: SerializerProtocol, history: History, entry: Entry) -> list[Entry]:
-    counters = (await reading.metadata_of(client, serde, entry)).get("counters_since_delta_snapshot") or {}
-    record = values.load(serde, (await reading.record_of(client, entry.stored))[0])
-    stored = {name for name, _ in entry.stored["channels"]}
-    channels = [name for name in counters if name in record["channel_versions"] and name not in stored]
-    chain, _ = await reading.ancestors(client, history, entry, channels)
+    chain, _ = await history.ancestors(client, entry, await _delta_channels(client, serde, entry))
     return [entry, *(ancestor for ancestor, _ in chain)]
 
 
-async def _keep_only(client: Client, agent: str, choose: Choice) -> None:
+async def _delta_channels(client: Client, serde: SerializerProtocol | None, entry: Entry) -> list[str]:
+    """Return the channels that need ancestors. Those of older savers' checkpoints are found only with a serializer."""
+    if serde is None or "deltas" in entry.stored:
+        return list(entry.stored.get("deltas", ()))
+    record, metadata = (values.load(serde, blob) for blob in await reading.record_of(client, entry.stored))
+    record["channel_values"] = dict(entry.stored["channels"])
+    return checkpoints.delta_notes(record, metadata).get("deltas", [])
+
+
+async def _hold_newest(client: Client, agent: str, serde: SerializerProtocol | None) -> None:
+    """Move the holds of an agent to what its newest checkpoint needs."""
+    history = await History.read(client, agent)
+    if (entry := await history.at(client, 0)) is not None:
+        channels = await _delta_channels(client, serde, entry)
+        await holds.release(client, await holds.place(client, history, entry, channels))
+
+
+async def _keep_only(client: Client, serde: SerializerProtocol, agent: str, choose: Choice) -> None:
     async def attempt() -> None:
         below = await agents_below(client, f"{agent}/")  # first, so that it has nothing of later calls
         history = await History.read(client, agent)
@@ -127,6 +143,8 @@ async def _keep_only(client: Client, agent: str, choose: Choice) -> None:
             cut = await _cut(client, history, kept)
         except Conflict as error:
             raise Changed from error
+        if kept:
+            await _hold_newest(client, agent, serde)
         if cut:
             await client.agent(agent).compact(before=cut["seq"])
         needed = {effects_agent(agent, entry.id) for entry in kept} | {agent + cut.get("older", "")}
@@ -218,7 +236,8 @@ async def _restore(client: Client, before: Newest, state: State) -> tuple[list[O
     channels = await channels_of(client, state, before.blocks())
     record = await reading.record_of(client, stored)
     by_name = {name: channel.value for name, channel in channels.items()}
-    return await checkpoints.change(client, before, Serialized(stored["id"], stored["parent"], record, by_name))
+    checkpoint = Serialized(stored["id"], stored["parent"], record, by_name, notes=stored)
+    return await checkpoints.change(client, before, checkpoint)
 
 
 async def _delete(client: Client, agent: str) -> None:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import Any, TypeAlias
 
 from langchain_core.runnables import RunnableConfig
@@ -18,28 +21,41 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
-from langgraph.checkpoint.serde.types import RESUME
+from langgraph.checkpoint.serde.types import ERROR, RESUME
+from langgraph.pregel import Pregel
 from langgraph.types import Command
 
 from tallystick._client import Client
-from tallystick.errors import Invalid
+from tallystick.errors import Conflict, Invalid, TallystickError
 from tallystick.integrations._connection import Connected, Connection, Store, Work
-from tallystick.integrations.langgraph import checkpoints, interrupts, reading, refusals, removal, values
+from tallystick.integrations.langgraph import (
+    allowed,
+    checkpoints,
+    deltas,
+    interrupts,
+    reading,
+    refusals,
+    removal,
+    runs,
+    values,
+)
+from tallystick.integrations.langgraph.claims import Claim
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, parent_id, rule_of
+from tallystick.integrations.langgraph.in_flight import InFlight
 from tallystick.integrations.langgraph.listing import Listing
 from tallystick.integrations.langgraph.names import PREFIX, Names, Place
 from tallystick.integrations.langgraph.reading import Found
-from tallystick.integrations.langgraph.state import Cache
-from tallystick.integrations.langgraph.writes import TaskWrites, Write
+from tallystick.integrations.langgraph.state import Cache, Recent
+from tallystick.integrations.langgraph.writes import TaskWrites
 
-_Deltas: TypeAlias = tuple[dict[str, values.Value], list[Write]]
+Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     """A LangGraph checkpointer, for async and blocking graphs.
 
-    Of two runs that write one thread at the same time, one raises `tallystick.Conflict`. Every method may raise
-    `Unavailable` or `Undecided` if no majority of the nodes answers.
+    Of two runs that write one thread at the same time, one raises `tallystick.Conflict`; `resume` raises it before a
+    node runs. Every method may raise `Unavailable` or `Undecided` if no majority of the nodes answers.
 
     Example:
         graph = builder.compile(checkpointer=TallystickSaver("./agents"))
@@ -49,7 +65,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         namespace: the namespace of Tallystick.
         prefix: begins the names of its agents; at most 40 characters, the last one `/`.
         allowed_types: classes that may be created when a checkpoint is loaded, or pairs of a module and a name.
-            Messages, and common types of Python such as dates, are always allowed.
+            The types of their fields are allowed too. So are messages, LangChain's other data classes, and common types
+            of Python such as dates.
         serde: another serializer, with its own rules for loading.
         questions: whether `tallystick questions` lists interrupts.
     """
@@ -64,27 +81,32 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         serde: SerializerProtocol | None = None,
         questions: bool = True,
     ) -> None:
-        super().__init__(serde=serde or JsonPlusSerializer(allowed_msgpack_modules=None))
-        if allowed := [each if isinstance(each, tuple) else (each.__module__, each.__name__) for each in allowed_types]:
-            self.serde = self.with_allowlist(allowed).serde
+        super().__init__(serde=serde or JsonPlusSerializer(allowed_msgpack_modules=allowed.OF_LANGCHAIN))
+        if names := allowed.with_fields(allowed_types):
+            self.serde = self.with_allowlist(names).serde
+        self._warnings = allowed.Warnings()
         self._names = Names(prefix)
         self._asks = questions
         self._cache = Cache()
+        self._histories: Recent[deltas.Known] = Recent()
+        self._in_flight = InFlight()
         self._connection = Connection(store, namespace=namespace)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that the config names, or else the newest one; None if there is none.
 
+        It first waits for the writes that this saver is sending to the thread, for at most 5 s.
+
         Raises:
             Invalid: it has objects of a class that is not in `allowed_types`.
         """
         place = self._place(config)
-        return self._loaded(place, self._connection.run(self._get(place, config)))
+        return self._loaded(place, config, self._connection.run(self._get(place, config, threading.get_ident())))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Do the same as `get_tuple`."""
         place = self._place(config)
-        return self._loaded(place, await self._connection.call(self._get(place, config)))
+        return self._loaded(place, config, await self._connection.call(self._get(place, config, None)))
 
     def list(
         self,
@@ -131,8 +153,9 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         Raises:
             Conflict: the parent is not the newest checkpoint, and `get_tuple` did not load it as an older one.
         """
-        with refusals.recording():
-            return self._connection.run(self._put(config, checkpoint, metadata, new_versions))
+        place = self._place(config)
+        with refusals.recording(), self._in_flight.writing(place.agent):
+            return self._connection.run(self._put(place, config, checkpoint, metadata, new_versions))
 
     async def aput(
         self,
@@ -142,22 +165,27 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Do the same as `put`."""
-        with refusals.recording():
-            return await self._connection.call(self._put(config, checkpoint, metadata, new_versions))
+        place = self._place(config)
+        with refusals.recording(), self._in_flight.writing(place.agent):
+            return await self._connection.call(self._put(place, config, checkpoint, metadata, new_versions))
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         """Store the writes of a task. Their checkpoint need not be stored yet."""
         if writes:
-            self._connection.run(self._put_writes(config, writes, task_id, task_path))
+            place = self._place(config)
+            with self._in_flight.writing(place.agent):
+                self._connection.run(self._put_writes(place, config, writes, task_id, task_path))
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         """Do the same as `put_writes`."""
         if writes:
-            await self._connection.call(self._put_writes(config, writes, task_id, task_path))
+            place = self._place(config)
+            with self._in_flight.writing(place.agent):
+                await self._connection.call(self._put_writes(place, config, writes, task_id, task_path))
 
     def get_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
@@ -167,14 +195,14 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         Raises:
             Compacted: a retention policy has removed some of them.
         """
-        return self._histories(channels, self._connection.run(self._deltas(config, channels))) if channels else {}
+        return self._by_channel(channels, self._connection.run(self._deltas(config, channels))) if channels else {}
 
     async def aget_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
     ) -> Mapping[str, DeltaChannelHistory]:
         """Do the same as `get_delta_channel_history`."""
         return (
-            self._histories(channels, await self._connection.call(self._deltas(config, channels))) if channels else {}
+            self._by_channel(channels, await self._connection.call(self._deltas(config, channels))) if channels else {}
         )
 
     def delete_thread(self, thread_id: str) -> None:
@@ -251,6 +279,58 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         """Do the same as `wait_for_answers`."""
         return await self._connection.call(self._answers(config, timeout_s))
 
+    def resume(self, graph: Graph, command: Command[Any] | None, config: RunnableConfig, **options: Any) -> Any:
+        """Claim an interrupted thread, and return `graph.invoke(command, config, **options)`.
+
+        Of several answers to one interrupt, only one runs any node. The claim ends with the call, or at most 10 s
+        after its process has died.
+
+        Example:
+            saver.resume(graph, Command(resume={interrupt.id: "approve"}), config)
+
+        Args:
+            command: the answer. If it names the interrupt by its id, it cannot be taken for the answer to a later one.
+                None continues a run that has stopped at a breakpoint, or has failed.
+            config: if it has a `checkpoint_id`, that must be the newest checkpoint.
+
+        Raises:
+            Conflict: another run has claimed the thread, or the thread does not wait for this answer. No node has run.
+            NotFound: the thread has no checkpoint.
+        """
+        with self.claim(graph, command, config):
+            return graph.invoke(command, config, **options)
+
+    async def aresume(self, graph: Graph, command: Command[Any] | None, config: RunnableConfig, **options: Any) -> Any:
+        """Do the same as `resume`, with `graph.ainvoke`."""
+        async with self.aclaim(graph, command, config):
+            return await graph.ainvoke(command, config, **options)
+
+    @contextmanager
+    def claim(self, graph: Graph, command: Command[Any] | None, config: RunnableConfig) -> Iterator[None]:
+        """Claim a thread as `resume` does, for a block that runs the graph itself. It raises the same errors.
+
+        Example:
+            with saver.claim(graph, command, config):
+                for update in graph.stream(command, config):
+                    print(update)
+        """
+        claim, place = self._claim(command, config)
+        with claim.held(self._connection):
+            self._connection.run(self._checked(claim, place, config, threading.get_ident()))
+            if not claim.has_answer:
+                claim.check_next(graph.get_state(config).tasks)
+            yield
+
+    @asynccontextmanager
+    async def aclaim(self, graph: Graph, command: Command[Any] | None, config: RunnableConfig) -> AsyncIterator[None]:
+        """Do the same as `claim`, with `async with`."""
+        claim, place = self._claim(command, config)
+        async with claim.aheld(self._connection):
+            await self._connection.call(self._checked(claim, place, config, None))
+            if not claim.has_answer:
+                claim.check_next((await graph.aget_state(config)).tasks)
+            yield
+
     def get_next_version(self, current: str | int | float | None, channel: None) -> str | int | float:  # noqa: ARG002
         """Return the next version of a channel, in the form of LangGraph's savers, so that threads can be moved."""
         if isinstance(current, int | float):
@@ -261,14 +341,35 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         configurable = config["configurable"]
         return self._names.place(configurable["thread_id"], configurable.get("checkpoint_ns") or "")
 
-    def _get(self, place: Place, config: RunnableConfig) -> Work[Found | None]:
+    def _claim(self, command: Command[Any] | None, config: RunnableConfig) -> tuple[Claim, Place]:
+        place = self._place(config)
+        return Claim(self._names, self._cache, self.serde, place, command), place
+
+    def _checked(self, claim: Claim, place: Place, config: RunnableConfig, blocked_thread: int | None) -> Work[None]:
+        async def work(client: Client) -> None:
+            read = partial(reading.get, client, self._cache, place.agent, "")
+            found = await self._in_flight.after_writes(
+                place.agent, read, blocked_thread=blocked_thread, until_quiet=True
+            )
+            await claim.check(client, found, checkpoint_id_of(config))
+
+        return work
+
+    def _get(self, place: Place, config: RunnableConfig, blocked_thread: int | None) -> Work[Found | None]:
         if not place.ns:
             refusals.begin_run()
-        return lambda client: reading.get(client, self._cache, place.agent, checkpoint_id_of(config))
+        return lambda client: self._in_flight.after_writes(
+            place.agent,
+            partial(reading.get, client, self._cache, place.agent, checkpoint_id_of(config)),
+            blocked_thread=blocked_thread,
+            until_quiet=runs.may_write(config),
+        )
 
-    def _loaded(self, place: Place, found: Found | None) -> CheckpointTuple | None:
+    def _loaded(self, place: Place, config: RunnableConfig, found: Found | None) -> CheckpointTuple | None:
         if found is None:
+            runs.begin(config, runs.Run(place.agent))
             return None
+        runs.begin(config, runs.Run(place.agent, found.id, runs.keys_of(found.groups), found.id != found.newest))
         loaded = self._tuple(place, found)
         for name, channel in found.channels.items():
             channel.value = values.after_loading(self.serde, channel.value, loaded.checkpoint["channel_values"][name])
@@ -297,9 +398,40 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         return Listing(self._names, self._cache, thread_id, ns, search)
 
     def _put(
-        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, changed: ChannelVersions
+        self,
+        place: Place,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        changed: ChannelVersions,
     ) -> Work[RunnableConfig]:
-        place, parent, serde = self._place(config), checkpoint_id_of(config), self.serde
+        serialized = self._serialized(place, config, checkpoint, metadata, changed)
+        rule, run = rule_of(config, metadata), runs.of(config, place.agent)
+
+        async def work(client: Client) -> RunnableConfig:
+            try:
+                await checkpoints.put(client, self._cache, place, serialized, rule)
+            except Conflict:
+                if run is not None:
+                    run.is_refused = True
+                    with suppress(TallystickError):  # the next checkpoint ends them too
+                        await checkpoints.withdraw(client, place, run)
+                raise
+            if run is not None:
+                run.stored = serialized.id
+            return config_of(place, serialized.id)
+
+        return work
+
+    def _serialized(
+        self,
+        place: Place,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        changed: ChannelVersions,
+    ) -> checkpoints.Serialized:
+        parent, serde, run = checkpoint_id_of(config), self.serde, runs.of(config, place.agent)
         known = self._cache.get(place.agent)
         old = {} if known is None else {name: channel.value for name, channel in known.channels.items()}
         # The versions of a copy are those of its original, not of its parent.
@@ -314,32 +446,45 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             values.compressed(values.dump(serde, {**checkpoint, "channel_values": {}})),
             values.dump(serde, complete),
         ]
-        serialized = checkpoints.Serialized(checkpoint["id"], parent, record, channels, complete.get("run_id"))
-        rule = rule_of(config, metadata)
-
-        async def work(client: Client) -> RunnableConfig:
-            await checkpoints.put(client, self._cache, place, serialized, rule)
-            return config_of(place, serialized.id)
-
-        return work
+        new = (blob for name, value in channels.items() for blob in values.new_blobs(value, old.get(name)))
+        self._warnings.check(serde, [*new, record[1]])
+        notes = {**checkpoints.delta_notes(checkpoint, metadata), **({} if run is None else run.made_from(parent))}
+        return checkpoints.Serialized(checkpoint["id"], parent, record, channels, complete.get("run_id"), notes)
 
     def _put_writes(
-        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
+        self, place: Place, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
     ) -> Work[None]:
-        place, pairs = self._place(config), [*writes]
+        pairs, checkpoint_id, run = [*writes], checkpoint_id_of(config), runs.of(config, place.agent)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
-        call = TaskWrites(checkpoint_id_of(config), task_id, task_path, blobs)
+        self._warnings.check(self.serde, [blob for _, blob in blobs])
+        call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))
         raised = interrupts.waiting((task_id, *pair) for pair in pairs).get(task_id, ()) if self._asks else ()
         questions = [interrupts.question_of(self.serde, place, each) for each in raised]
         answers = max((len(value) for name, value in pairs if name == RESUME and isinstance(value, list)), default=0)
-        return lambda client: interrupts.put_writes(client, self._cache, place, call, questions, answers)
 
-    def _deltas(self, config: RunnableConfig, channels: Sequence[str]) -> Work[_Deltas]:
+        async def work(client: Client) -> None:
+            if run is not None and (run.is_refused or self._lost_in_subgraph(place, pairs)):
+                return
+            await interrupts.put_writes(client, self._cache, place, call, questions, answers)
+            if run is not None and questions and not place.ns:
+                run.asked.setdefault(checkpoint_id, []).extend(question.id for question in questions)
+                if run.is_refused:
+                    await checkpoints.withdraw(client, place, run)
+
+        return work
+
+    def _lost_in_subgraph(self, place: Place, pairs: Sequence[tuple[str, Any]]) -> bool:
+        """Return whether a task has failed because another run stored a checkpoint of its subgraph first."""
+        prefix = self._names.thread(place.thread_id)
+        errors = [value for name, value in pairs if name == ERROR and isinstance(value, Conflict)]
+        return any("newest" in each.metadata and each.metadata.get("agent", "").startswith(prefix) for each in errors)
+
+    def _deltas(self, config: RunnableConfig, channels: Sequence[str]) -> Work[deltas.Deltas]:
         agent = self._place(config).agent
-        return lambda client: reading.delta_history(client, agent, checkpoint_id_of(config), channels)
+        return lambda client: deltas.read(client, self._histories, agent, checkpoint_id_of(config), channels)
 
-    def _histories(self, channels: Sequence[str], deltas: _Deltas) -> dict[str, DeltaChannelHistory]:
-        seeds, found = deltas
+    def _by_channel(self, channels: Sequence[str], read: deltas.Deltas) -> dict[str, DeltaChannelHistory]:
+        seeds, found = read
         histories: dict[str, DeltaChannelHistory] = {name: {"writes": []} for name in channels}
         with values.refusing_blocked_types():
             for name, seed in seeds.items():
@@ -362,6 +507,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 else:
                     await removal.prune(client, self._names, self.serde, thread_id)
                 self._cache.drop_prefix(self._names.thread(thread_id))
+                self._histories.drop_prefix(self._names.thread(thread_id))
 
         return work
 

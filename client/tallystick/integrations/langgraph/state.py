@@ -8,6 +8,7 @@ checkpoints of Tallystick, since nodes hash the whole state for each of those.
 | `thread`, `ns` | the ids, which may be cut in the agent's name |
 | `token` | one random key. Each new checkpoint replaces it, and is refused if it is another one than its writer saw |
 | `checkpoint` | `id`, `parent`, `channels` (pairs of a name and "is a list"), `record` (blobs of the rest) |
+| also in it | `run` and `saw` (`runs.py`); the delta channels that are `unwritten`, and the held `deltas` |
 | `values` | a list of items for each channel (`items.py`) |
 | `writes` | pending writes by checkpoint, until a later one is stored (`writes.py`) |
 | `asked` | by checkpoint, the ids of questions with the task that asks (`interrupts.py`) |
@@ -20,7 +21,7 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
 from tallystick._client import Client
 from tallystick._model.log import Consistency
@@ -30,8 +31,10 @@ from tallystick.integrations.langgraph.items import Block, Item, blobs_of, fetch
 from tallystick.integrations.langgraph.names import digest
 from tallystick.integrations.langgraph.values import Value
 
+T = TypeVar("T")
+
 CACHE_BYTES: Final = 64 * 1024 * 1024
-"""Serialized values that a saver keeps in memory, with their fingerprints."""
+"""Serialized values that a saver keeps in memory, with their fingerprints. Its histories may take as much again."""
 
 NO_TOKEN: Final = "none"  # noqa: S105 - not a secret
 
@@ -59,6 +62,7 @@ class Newest:
 
     Attributes:
         written: ids of checkpoints for which the state may have writes.
+        deltas: the delta channels whose ancestors are held.
     """
 
     id: str = ""
@@ -66,6 +70,7 @@ class Newest:
     channels: dict[str, Channel] = field(default_factory=dict)
     written: frozenset[str] = frozenset()
     asked: dict[str, dict[str, str]] = field(default_factory=dict)
+    deltas: frozenset[str] = frozenset()
 
     def blocks(self) -> dict[str, Block]:
         """Return its payloads by their ids."""
@@ -73,45 +78,54 @@ class Newest:
         return {item.ref.id: item for items in lists for item in items if type(item) is Block}
 
 
-class Cache:
-    """The states that were last read or written, by agent. An outdated one costs a refused write and a read."""
+class Recent(Generic[T]):
+    """What was last used of each agent, up to `CACHE_BYTES`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._kept: OrderedDict[str, tuple[Newest, int]] = OrderedDict()
+        self._kept: OrderedDict[str, tuple[T, int]] = OrderedDict()
         self._size_bytes = 0
 
-    def __deepcopy__(self, memo: object) -> Cache:
+    def __deepcopy__(self, memo: object) -> Self:
         return self
 
-    def get(self, agent: str) -> Newest | None:
-        """Return the state of an agent, if it is kept."""
+    def get(self, agent: str) -> T | None:
+        """Return the value of an agent, if it is kept."""
         kept = self._kept.get(agent)
         return None if kept is None else kept[0]
 
-    def keep(self, agent: str, newest: Newest) -> None:
-        """Keep a state, and drop those that were used longest ago. The last one stays, whatever its size."""
-        size_bytes = _ENTRY_BYTES + 2 * sum(sum(map(len, each.value.blobs)) for each in newest.channels.values())
+    def put(self, agent: str, value: T, size_bytes: int) -> None:
+        """Keep a value, and drop those that were used longest ago. The last one stays, whatever its size."""
         with self._lock:
             self._drop(agent)
-            self._kept[agent] = (newest, size_bytes)
-            self._size_bytes += size_bytes
+            self._kept[agent] = (value, _ENTRY_BYTES + size_bytes)
+            self._size_bytes += _ENTRY_BYTES + size_bytes
             while self._size_bytes > CACHE_BYTES and len(self._kept) > 1:
                 self._drop(next(iter(self._kept)))
 
-    def drop(self, agent: str) -> None:
-        """Drop the state of an agent."""
+    def drop(self, agent: str) -> T | None:
+        """Drop the value of an agent, and return it."""
         with self._lock:
+            value = self.get(agent)
             self._drop(agent)
+            return value
 
     def drop_prefix(self, prefix: str) -> None:
-        """Drop the states of the agents with a prefix."""
+        """Drop the values of the agents with a prefix."""
         with self._lock:
             for agent in [agent for agent in self._kept if agent.startswith(prefix)]:
                 self._drop(agent)
 
     def _drop(self, agent: str) -> None:
         self._size_bytes -= self._kept.pop(agent, (None, 0))[1]
+
+
+class Cache(Recent[Newest]):
+    """The states that were last read or written, by agent. An outdated one costs a refused write and a read."""
+
+    def keep(self, agent: str, newest: Newest) -> None:
+        """Keep a state."""
+        self.put(agent, newest, 2 * sum(sum(map(len, each.value.blobs)) for each in newest.channels.values()))
 
 
 async def read_state(client: Client, agent: str, seq: int | None = None) -> tuple[State, int]:
@@ -143,7 +157,8 @@ async def newest_of(client: Client, state: State, before: Newest | None = None) 
         channels = before.channels
     else:
         channels = await channels_of(client, state, {} if before is None else before.blocks())
-    return Newest(id_of(state), token, channels, frozenset(state.get("writes", ())), state.get("asked", {}))
+    deltas = frozenset(state.get("checkpoint", {}).get("deltas", ()))
+    return Newest(id_of(state), token, channels, frozenset(state.get("writes", ())), state.get("asked", {}), deltas)
 
 
 async def channels_of(client: Client, state: State, blocks: dict[str, Block]) -> dict[str, Channel]:

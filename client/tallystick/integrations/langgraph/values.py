@@ -104,6 +104,12 @@ def dump_channel(serde: SerializerProtocol, value: object, before: Value | None)
     return Value(is_list=True, blobs=blobs, fingerprint=new)
 
 
+def new_blobs(value: Value, before: Value | None) -> list[bytes]:
+    """Return the blobs of a value without those at its start that were there before."""
+    count = 0 if before is None else len(before.blobs)
+    return value.blobs[count:] if before is not None and value.blobs[:count] == before.blobs else value.blobs
+
+
 def load_channel(serde: SerializerProtocol, value: Value) -> Any:
     """Return the value of a channel, as new objects."""
     if not value.is_list:

@@ -11,8 +11,8 @@ In the state, `/writes/CHECKPOINT` has:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from langgraph.checkpoint.base import WRITES_IDX_MAP
@@ -28,7 +28,10 @@ WRITES_BYTES: Final = 256 * 1024
 """Writes of one call in a mutation. More are stored as a payload."""
 
 Group: TypeAlias = dict[str, Any]
-"""Writes of one `task` with its `path`: their `indexes` and `channels`, and the `items` with their blobs."""
+"""Writes of one `task` with its `path`: their `indexes` and `channels`, and the `items` with their blobs.
+
+It may also have the tag of its `run`, and say that this is a `fork` (`runs.py`).
+"""
 
 Write: TypeAlias = tuple[str, str, bytes]
 """A task's id, a channel and a blob."""
@@ -36,12 +39,13 @@ Write: TypeAlias = tuple[str, str, bytes]
 
 @dataclass(frozen=True, slots=True)
 class TaskWrites:
-    """The writes of one call: pairs of a channel and a blob."""
+    """The writes of one call: pairs of a channel and a blob. `marks` are further members of its groups."""
 
     checkpoint_id: str
     task_id: str
     task_path: str
     writes: Sequence[tuple[str, bytes]]
+    marks: Mapping[str, object] = field(default_factory=dict)
 
 
 async def groups_of(client: Client, call: TaskWrites) -> list[Group]:
@@ -58,6 +62,7 @@ async def groups_of(client: Client, call: TaskWrites) -> list[Group]:
             "indexes": [index for index, _, _ in part],
             "channels": [channel for _, channel, _ in part],
             "items": items.to_json(blobs.items),
+            **call.marks,
         }
         for part, blobs in zip(parts, added, strict=True)
     ]
@@ -103,7 +108,9 @@ async def resolve(client: Client, groups: Iterable[Group], channels: Iterable[st
     wanted = None if channels is None else set(channels)
     slots: dict[tuple[str, int], tuple[str, str, bytes]] = {}
     for group in groups:
-        blobs = await items.fetch_blobs(client, group["items"])
+        blobs = group["items"]
+        if any(type(item) is not bytes for item in blobs):
+            blobs = await items.fetch_blobs(client, blobs)
         for index, channel, blob in zip(group["indexes"], group["channels"], blobs, strict=True):
             if index < 0 or (group["task"], index) not in slots:
                 slots[group["task"], index] = (group["path"], channel, blob)

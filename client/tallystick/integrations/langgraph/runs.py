@@ -1,0 +1,107 @@
+"""Tell the runs of a graph apart, so that the pending writes of a refused run do not count.
+
+Writes are stored before anybody knows which run will store the next checkpoint. So each group of writes has the tag of
+its run, and a checkpoint says which groups of its parent it was made from: those of its own run, and those that this
+run had loaded.
+
+The saver's interface has no argument for a run. But LangGraph loads a thread with a config of its own, and derives the
+configs of all later calls from it, so loading leaves the `Run` there. Calls without one have no tag.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from langchain_core.runnables import RunnableConfig
+
+from tallystick.integrations.langgraph.names import digest
+
+_KEY: Final = "__pregel_tallystick_run"
+"""LangGraph leaves keys with this prefix out of streams and metadata."""
+
+_OF_LANGGRAPH: Final = frozenset({"tags", "metadata", "callbacks", "recursion_limit"})
+"""The keys that LangGraph adds when it copies the config of a caller."""
+
+_LOADED_GROUPS: Final = 10_000
+"""A checkpoint names at most so many loaded groups. After a load of more, all groups of its parent count."""
+
+
+@dataclass(slots=True)
+class Run:
+    """One call of a graph or subgraph, or one `update_state`.
+
+    Attributes:
+        loaded: the id of the checkpoint that it loaded, or "".
+        saw: the keys of the groups of writes that it loaded.
+        is_fork: that checkpoint was not the newest one.
+        stored: the id of the last checkpoint that it stored.
+        asked: the ids of its questions, by the id of their checkpoint.
+    """
+
+    agent: str
+    loaded: str = ""
+    saw: list[str] = field(default_factory=list)
+    is_fork: bool = False
+    tag: str = field(default_factory=lambda: secrets.token_hex(6))
+    stored: str = ""
+    is_refused: bool = False
+    asked: dict[str, list[str]] = field(default_factory=dict)
+
+    def marks(self, checkpoint_id: str) -> dict[str, object]:
+        """Return the members that its groups of writes for a checkpoint get."""
+        return {"run": self.tag, "fork": True} if self.is_fork and checkpoint_id == self.loaded else {"run": self.tag}
+
+    def made_from(self, parent: str) -> dict[str, object]:
+        """Return the members that say which writes of its parent a checkpoint of this run was made from."""
+        if parent and parent == self.loaded and len(self.saw) <= _LOADED_GROUPS:
+            return {"run": self.tag, "saw": self.saw} if self.saw else {"run": self.tag}
+        return {"run": self.tag} if parent and parent == self.stored else {}
+
+
+def may_write(config: RunnableConfig) -> bool:
+    """Return whether LangGraph made this config, and so may write with it after loading."""
+    return config.keys() >= _OF_LANGGRAPH
+
+
+def begin(config: RunnableConfig, run: Run) -> None:
+    """Leave a run in the config with which LangGraph has loaded a thread. Any other config stays as it is."""
+    # `get_state` returns its config if the thread is empty, so that only the config of an invocation may change then.
+    if may_write(config) and (run.loaded or "__pregel_runtime" in config["configurable"]):
+        config["configurable"][_KEY] = run
+
+
+def of(config: RunnableConfig, agent: str) -> Run | None:
+    """Return the run that a call belongs to, if that is known. A subgraph may have inherited that of its graph."""
+    run = config["configurable"].get(_KEY)
+    return run if isinstance(run, Run) and run.agent == agent else None
+
+
+def keys_of(groups: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the keys by which a checkpoint names groups of writes."""
+    return sorted(set(map(_key, groups)))
+
+
+def used_by(child: Mapping[str, Any], groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return those groups of a checkpoint that a child was made from; all, if it does not say."""
+    if "run" not in child:
+        return groups
+    saw = set(child.get("saw", ()))
+    return [group for group in groups if group.get("run") == child["run"] or (saw and _key(group) in saw)]
+
+
+def not_refused(children: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the groups of a checkpoint without those of runs that lost against one of its children.
+
+    A fork needs its writes while it has no checkpoint of its own, and groups without a tag may be anybody's.
+    """
+    if not children:
+        return groups
+    used = {id(group) for child in children for group in used_by(child, groups)}
+    return [group for group in groups if id(group) in used or "run" not in group or "fork" in group]
+
+
+def _key(group: Mapping[str, Any]) -> str:
+    return digest(f"{group.get('run', '')} {min(group['indexes'][0], 0)} {group['task']}")[:12]
