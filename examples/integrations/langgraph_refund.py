@@ -53,7 +53,7 @@ def main() -> None:
                 print("question:", question.value, "\nrun this program again with yes or no")
                 return
             client.answer(question.id, sys.argv[1] == "yes")
-        last = graph.invoke(saver.wait_for_answers(config), config)["messages"][-1]
+        last = saver.resume(graph, saver.wait_for_answers(config), config)["messages"][-1]
         print(f"{last.type}: {last.content}")
 
 

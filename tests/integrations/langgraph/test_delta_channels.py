@@ -70,10 +70,12 @@ def test_a_channel_that_is_first_written_after_retention_ran(saver, new_saver, s
     assert values == {"log": list("0a1a2aa3a4a5a"), "files": ["notes"]}
 
 
-def test_an_update_keeps_the_hold(saver, new_saver, shorten):
-    turns(graph_of(saver, 1000), "01")
-    graph_of(saver, 1000).update_state(thread(), {"log": ["u"]})
+@pytest.mark.parametrize("frequency", [4, 1000])  # just after a snapshot, and before the first
+def test_an_update_keeps_its_ancestors(saver, new_saver, shorten, frequency):
+    turns(graph_of(saver, frequency), "01")
+    graph_of(new_saver(), frequency).update_state(thread(), {"log": ["u"]})
     shorten()
+    saver.prune(["t"])
     assert log_of(new_saver()) == "0a1au"
 
 
@@ -101,7 +103,6 @@ def test_checkpoints_that_were_written_again_are_held_until_the_next_snapshot(
     turns(graph, "0")
     early = graph.get_state(thread()).config
     turns(graph, ["abandoned"])
-    graph.invoke(None, early)
     graph.update_state(early, None, as_node="__copy__")
     saver.prune(["t"])
     assert "abandoned" not in everything(blocking_client)
@@ -117,7 +118,7 @@ def test_a_thread_without_tags_and_holds_gets_its_hold_with_the_next_turn(
     saver, new_saver, blocking_client, shorten, monkeypatch
 ):
     with monkeypatch.context() as patch:  # as the previous release writes
-        patch.setattr(checkpoints, "delta_notes", lambda *_: {})
+        patch.setattr(checkpoints, "_delta_notes", lambda *_: {})
         patch.setattr(runs, "begin", lambda *_: None)
         turns(graph_of(new_saver(), 1000), "01")
     assert held(blocking_client) == []

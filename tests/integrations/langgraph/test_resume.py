@@ -13,7 +13,7 @@ import pytest
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
 
-from tallystick import Conflict, Invalid, NotFound
+from tallystick import Conflict, Invalid, NotFound, connect
 from tallystick.integrations.langgraph import TallystickSaver, claims
 from tests.integrations.langgraph.graphs import Log, chain, delta_state, say, thread
 from tests.wait import until, until_sync
@@ -153,8 +153,9 @@ def test_a_stream_under_a_claim(saver, blocking_client):
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-async def test_a_cancelled_call_releases_its_claim(async_saver, blocking_client, is_running):
-    running = asyncio.Event()
+async def test_a_cancelled_call_releases_its_claim(async_saver, blocking_client, monkeypatch, is_running):
+    running, acquiring, shield = asyncio.Event(), asyncio.Event(), claims.shield
+    monkeypatch.setattr(claims, "shield", lambda work: acquiring.set() or shield(work))
 
     async def ask(_state):
         interrupt("?")
@@ -164,7 +165,7 @@ async def test_a_cancelled_call_releases_its_claim(async_saver, blocking_client,
     graph = chain(async_saver, ask=ask)
     await graph.ainvoke({"log": []}, thread())
     call = asyncio.create_task(async_saver.aresume(graph, Command(resume="yes"), thread()))
-    await (running.wait() if is_running else asyncio.sleep(0))
+    await (running if is_running else acquiring).wait()
 
     call.cancel()
 
@@ -184,6 +185,18 @@ async def test_a_claim_outlasts_a_node_that_blocks_the_event_loop(async_saver, b
     graph = chain(async_saver, ask=ask)
     await graph.ainvoke({"log": []}, thread())
     assert await async_saver.aresume(graph, Command(resume="yes"), thread()) == {"log": [True]}
+
+
+def test_a_client_that_was_made_outside_of_its_event_loop(saver, endpoints, namespace):
+    asking(saver).invoke({"log": []}, thread())
+    client = connect(endpoints, namespace=namespace)
+    own = TallystickSaver(client)
+
+    async def resume():
+        async with client:
+            return await own.aresume(asking(own), Command(resume="yes"), thread())
+
+    assert asyncio.run(resume()) == {"log": ["yes"]}
 
 
 def resume_and_hang(endpoints, namespace):

@@ -40,6 +40,8 @@ class Serialized:
 
     Attributes:
         notes: optional members of the state's `checkpoint` (`state.py`).
+        counted: the delta channels that its metadata name. Those with a snapshot in it are not among them.
+        versioned: the channels that were ever written.
     """
 
     id: str
@@ -48,16 +50,8 @@ class Serialized:
     values: Mapping[str, Value]
     run_id: object = None
     notes: Mapping[str, Any] = field(default_factory=dict)
-
-
-def delta_notes(checkpoint: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, list[str]]:
-    """Return which delta channels of a checkpoint are rebuilt from its ancestors, and which were never written."""
-    names = sorted((metadata.get("counters_since_delta_snapshot") or {}).keys() - checkpoint["channel_values"].keys())
-    notes = {
-        "deltas": [name for name in names if name in checkpoint["channel_versions"]],
-        "unwritten": [name for name in names if name not in checkpoint["channel_versions"]],
-    }
-    return {key: found for key, found in notes.items() if found}
+    counted: frozenset[str] = frozenset()
+    versioned: frozenset[str] = frozenset()
 
 
 async def put(
@@ -106,15 +100,26 @@ async def _with_hold(
     client: Client, place: Place, before: Newest, checkpoint: Serialized
 ) -> tuple[Serialized, list[BranchInfo]]:
     """Hold the ancestors that a checkpoint needs, unless its parent's hold fits. Also return the replaced holds."""
-    follows = checkpoint.parent == before.id
-    needed = set(checkpoint.notes.get("deltas", ()))
-    if follows and not needed and (needed := set(before.deltas - checkpoint.values.keys())):
-        # In some versions of LangGraph, the metadata of an update do not name the delta channels.
-        checkpoint = replace(checkpoint, notes={**checkpoint.notes, "deltas": sorted(needed)})
+    notes, follows = _delta_notes(before, checkpoint), checkpoint.parent == before.id
+    checkpoint, needed = replace(checkpoint, notes={**checkpoint.notes, **notes}), set(notes.get("deltas", ()))
     if (needed == before.deltas) if follows else not needed:
         return checkpoint, []
     entry = Entry(place.agent, 0, {"id": checkpoint.id, "parent": checkpoint.parent})
     return checkpoint, await holds.place(client, await History.read(client, place.agent), entry, needed)
+
+
+def _delta_notes(before: Newest, checkpoint: Serialized) -> dict[str, list[str]]:
+    """Return the delta channels of a checkpoint by their kind (`state.py`).
+
+    In some versions of LangGraph, the metadata of an update or a copy name none. It then has those of the thread.
+    """
+    others = (checkpoint.counted or before.delta_channels) - checkpoint.values.keys()
+    kinds = {
+        "deltas": others & checkpoint.versioned,
+        "unwritten": others - checkpoint.versioned,
+        "snapshots": before.delta_channels & checkpoint.values.keys(),
+    }
+    return {kind: sorted(names) for kind, names in kinds.items() if names}
 
 
 async def append(client: Client, place: Place, operations: list[Operation], ended: Collection[str]) -> None:
@@ -147,7 +152,7 @@ async def change(client: Client, before: Newest, checkpoint: Serialized) -> tupl
             channels[name] = Channel(value, stored, items.json_bytes(stored))
         else:
             channels[name] = before.channels[name]
-    after = Newest(checkpoint.id, token, channels, deltas=frozenset(checkpoint.notes.get("deltas", ())))
+    after = Newest(checkpoint.id, token, channels, notes=checkpoint.notes)
     return operations + _without_older(before, after), after
 
 

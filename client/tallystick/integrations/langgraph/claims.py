@@ -74,6 +74,7 @@ class Claim:
     @asynccontextmanager
     async def aheld(self, connection: Connection) -> AsyncIterator[None]:
         """Do the same as `held`. The connection's thread renews the lease, so a node may block the caller's loop."""
+        await connection.call(lambda _client: asyncio.sleep(0))  # a client that was passed in learns its loop
         acquired = asyncio.ensure_future(asyncio.to_thread(connection.run, self._acquire))
 
         async def release() -> None:

@@ -20,8 +20,8 @@ from tallystick.integrations.langgraph.writes import Write
 Deltas: TypeAlias = tuple[dict[str, Value], list[Write]]
 """The snapshots by channel, and the writes since, oldest first."""
 
-_SPARE_ENTRIES: Final = 256
-"""A history that has so many more checkpoints than its channels need is not kept."""
+_SPARE_ENTRIES: Final = 512
+"""A history that has so many more checkpoints than its channels need is not kept. It is more than a page."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,8 +120,8 @@ async def _delta_channels(client: Client, serde: SerializerProtocol | None, entr
     if serde is None or "deltas" in entry.stored:
         return list(entry.stored.get("deltas", ()))
     record, metadata = (values.load(serde, blob) for blob in await reading.record_of(client, entry.stored))
-    record["channel_values"] = dict(entry.stored["channels"])
-    return checkpoints.delta_notes(record, metadata).get("deltas", [])
+    counted, stored = metadata.get("counters_since_delta_snapshot") or {}, dict(entry.stored["channels"])
+    return [name for name in counted if name in record["channel_versions"] and name not in stored]
 
 
 async def _hold_newest(client: Client, agent: str, serde: SerializerProtocol | None) -> None:

@@ -294,7 +294,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             config: if it has a `checkpoint_id`, that must be the newest checkpoint.
 
         Raises:
-            Conflict: another run has claimed the thread, or the thread does not wait for this answer. No node has run.
+            Conflict: another run has claimed the thread, or the thread does not wait for this answer; no node has run.
+                Or, as with any run, a plain `invoke` has changed the thread meanwhile.
             NotFound: the thread has no checkpoint.
         """
         with self.claim(graph, command, config):
@@ -448,8 +449,16 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         ]
         new = (blob for name, value in channels.items() for blob in values.new_blobs(value, old.get(name)))
         self._warnings.check(serde, [*new, record[1]])
-        notes = {**checkpoints.delta_notes(checkpoint, metadata), **({} if run is None else run.made_from(parent))}
-        return checkpoints.Serialized(checkpoint["id"], parent, record, channels, complete.get("run_id"), notes)
+        return checkpoints.Serialized(
+            checkpoint["id"],
+            parent,
+            record,
+            channels,
+            complete.get("run_id"),
+            notes={} if run is None else run.made_from(parent),
+            counted=frozenset(metadata.get("counters_since_delta_snapshot") or ()),
+            versioned=frozenset(checkpoint["channel_versions"]),
+        )
 
     def _put_writes(
         self, place: Place, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str

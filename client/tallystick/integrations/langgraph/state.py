@@ -8,18 +8,21 @@ checkpoints of Tallystick, since nodes hash the whole state for each of those.
 | `thread`, `ns` | the ids, which may be cut in the agent's name |
 | `token` | one random key. Each new checkpoint replaces it, and is refused if it is another one than its writer saw |
 | `checkpoint` | `id`, `parent`, `channels` (pairs of a name and "is a list"), `record` (blobs of the rest) |
-| also in it | `run` and `saw` (`runs.py`); the delta channels that are `unwritten`, and the held `deltas` |
 | `values` | a list of items for each channel (`items.py`) |
 | `writes` | pending writes by checkpoint, until a later one is stored (`writes.py`) |
 | `asked` | by checkpoint, the ids of questions with the task that asks (`interrupts.py`) |
 | `runs` | a few digits of the hash of each run id, to find the threads that may have a run |
 | `cut` | `seq` where the history begins since checkpoints were removed, and the agent that has `older` ones |
+
+`checkpoint` may also have `run` and `saw` (`runs.py`), and three lists of delta channels: `deltas` are rebuilt from its
+ancestors, which are held (`holds.py`); `snapshots` have their value in it; and `unwritten` ones were never written.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast
 
@@ -41,6 +44,7 @@ NO_TOKEN: Final = "none"  # noqa: S105 - not a secret
 _ENTRY_BYTES: Final = 4096
 """Counted for each entry of the cache in addition, which limits their number."""
 
+_DELTA_KINDS: Final = ("deltas", "unwritten", "snapshots")
 _SMALL_BYTES: Final = 8 * 1024
 _BESIDE_VALUES: Final = ("/token", "/checkpoint", "/writes", "/asked", "/cut")
 
@@ -62,7 +66,7 @@ class Newest:
 
     Attributes:
         written: ids of checkpoints for which the state may have writes.
-        deltas: the delta channels whose ancestors are held.
+        notes: the optional members of `checkpoint`.
     """
 
     id: str = ""
@@ -70,7 +74,17 @@ class Newest:
     channels: dict[str, Channel] = field(default_factory=dict)
     written: frozenset[str] = frozenset()
     asked: dict[str, dict[str, str]] = field(default_factory=dict)
-    deltas: frozenset[str] = frozenset()
+    notes: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def deltas(self) -> frozenset[str]:
+        """The delta channels whose ancestors are held."""
+        return frozenset(self.notes.get("deltas", ()))
+
+    @property
+    def delta_channels(self) -> frozenset[str]:
+        """All delta channels that it names."""
+        return frozenset(name for kind in _DELTA_KINDS for name in self.notes.get(kind, ()))
 
     def blocks(self) -> dict[str, Block]:
         """Return its payloads by their ids."""
@@ -157,8 +171,8 @@ async def newest_of(client: Client, state: State, before: Newest | None = None) 
         channels = before.channels
     else:
         channels = await channels_of(client, state, {} if before is None else before.blocks())
-    deltas = frozenset(state.get("checkpoint", {}).get("deltas", ()))
-    return Newest(id_of(state), token, channels, frozenset(state.get("writes", ())), state.get("asked", {}), deltas)
+    notes = {kind: names for kind, names in state.get("checkpoint", {}).items() if kind in _DELTA_KINDS}
+    return Newest(id_of(state), token, channels, frozenset(state.get("writes", ())), state.get("asked", {}), notes)
 
 
 async def channels_of(client: Client, state: State, blocks: dict[str, Block]) -> dict[str, Channel]:
