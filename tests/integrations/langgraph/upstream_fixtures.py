@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import uuid
+import secrets
 
 import pytest
 
@@ -13,7 +13,7 @@ _REPLACED = {"sync_checkpointer", "async_checkpointer", "sync_store", "async_sto
 
 
 def _made(kind):
-    return kind(os.environ["SUITE_ENDPOINTS"], namespace=f"test-{uuid.uuid4().hex[:12]}")
+    return kind(os.environ["SUITE_ENDPOINTS"], namespace=f"test-{secrets.token_hex(6)}")  # some tests replace uuid4
 
 
 @pytest.fixture(params=["tallystick"])

@@ -117,7 +117,7 @@ class History:
         return True
 
     async def catch_up(self, client: Client) -> bool:
-        """Add what was appended since `seq`; `state` stays. Return False if the history must be read anew instead."""
+        """Add what was appended since `seq`; `state` stays. Return False if the history must be read again instead."""
         log = client.agent(self.agent).log(after_seq=self.seq - 1, limit=_PAGE, consistency=Consistency.LINEARIZABLE)
         try:
             page = [mutation async for mutation in log]

@@ -1,4 +1,4 @@
-"""Tell the runs of a graph apart, so that the pending writes of a refused run do not count.
+"""Tag the writes of each run of a graph, so that those of a refused run do not count.
 
 Writes are stored before anybody knows which run will store the next checkpoint. So each group of writes has the tag of
 its run, and a checkpoint says which groups of its parent it was made from: those of its own run, and those that this
