@@ -129,7 +129,7 @@ def test_writes_that_a_run_loaded_count_for_its_checkpoint(saver, new_saver, mon
 def test_a_refused_run_leaves_no_question(new_saver, blocking_client, monkeypatch, asks_first):
     saver, other = new_saver(), chain(new_saver(), a=say("a"))
     other.invoke({"log": []}, thread())
-    refused, put = [], checkpoints.put
+    overtaken, refused, put = [], [], checkpoints.put
 
     async def noting(*args):
         try:
@@ -139,12 +139,11 @@ def test_a_refused_run_leaves_no_question(new_saver, blocking_client, monkeypatc
             raise
 
     def ask(_state):
-        if not asks_first:
-            until_sync(lambda: refused)
+        until_sync(lambda: overtaken if asks_first else refused)
         interrupt("?")
 
     def other_run():
-        other.invoke({"log": []}, thread())
+        overtaken.append(other.invoke({"log": []}, thread()))
         if asks_first:
             until_sync(lambda: list(blocking_client.questions()))
 
