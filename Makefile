@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-wheel test-deploy test-image sim guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -58,6 +58,9 @@ console-picture: setup   ## docs/console.png; needs chromium
 
 test-integrations: setup   ## each framework in an environment of its own, oldest and newest; ONLY=mcp, NEWEST=1 for today's
 	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both))
+
+test-langgraph-suite: setup   ## LangGraph's own tests, from its source package, against the saver and the store
+	$(BIN)/python -m tests.integrations.langgraph.upstream
 
 test-deploy: setup   ## the files in deploy/; needs the programs that .ci/run installs
 	$(BIN)/python -m pytest tests/deploy
