@@ -1502,7 +1502,8 @@ class SyncAgent:
             timeout_s: time limit of each call to the nodes; the effect itself has none.
 
         A second call of a step that runs in the same client waits for the first. While a plain function runs, the
-        event loop is blocked; the agent's lease is renewed meanwhile.
+        event loop is blocked; the agent's lease is renewed meanwhile. It is also renewed, with a warning, if a
+        coroutine function blocks the loop.
 
         Raises:
             Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.

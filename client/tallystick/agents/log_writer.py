@@ -328,7 +328,8 @@ class LogWriter(LogReader):
             timeout_s: time limit of each call to the nodes; the effect itself has none.
 
         A second call of a step that runs in the same client waits for the first. While a plain function runs, the
-        event loop is blocked; the agent's lease is renewed meanwhile.
+        event loop is blocked; the agent's lease is renewed meanwhile. It is also renewed, with a warning, if a
+        coroutine function blocks the loop.
 
         Raises:
             Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
@@ -351,7 +352,8 @@ class LogWriter(LogReader):
         rules = StepPolicy(on_ambiguous, on_failed, cause, timeout_s, background, self.name, wanted, block)
         key = (self._ref.namespace, self.name, self.branch, name)
         async with self._calls.running_steps.hold(key):
-            result, has_run = await run_step(self._steps, name, effect, args, rules)
+            with self._fence.renewed_in_step(name):
+                result, has_run = await run_step(self._steps, name, effect, args, rules)
         if has_run:
             self._arguments.record(name, args)
         else:

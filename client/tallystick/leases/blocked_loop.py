@@ -24,6 +24,7 @@ class BlockedRenewal:
     Attributes:
         pause_s: time between two renewals.
         is_held: returns whether the lease is still held.
+        confirmed_s: returns the time at which the last successful renewal was sent.
         confirm: called with the time at which a successful renewal was sent.
     """
 
@@ -31,6 +32,7 @@ class BlockedRenewal:
     request: lease_pb2.RenewLeaseRequest
     pause_s: float
     is_held: Callable[[], bool]
+    confirmed_s: Callable[[], float]
     confirm: Callable[[float], None]
 
     @contextmanager
@@ -45,11 +47,19 @@ class BlockedRenewal:
             ended.set()
             thread.join()
 
+    def is_due(self, pauses: float) -> bool:
+        """Return whether the lease is held, and was last renewed more than this many times `pause_s` ago."""
+        return self.is_held() and self.calls.outside.clock() - self.confirmed_s() > pauses * self.pause_s
+
+    def renew(self, ended: threading.Event | None = None) -> None:
+        """Renew the lease at the first node that answers, unless `ended` is set before."""
+        for endpoint in self.calls.endpoints.all():
+            if (ended is not None and ended.is_set()) or self._renew(endpoint.target, endpoint.credentials):
+                return
+
     def _renew_until(self, ended: threading.Event) -> None:
         while not ended.wait(self.pause_s) and self.is_held():
-            for endpoint in self.calls.endpoints.all():
-                if ended.is_set() or self._renew(endpoint.target, endpoint.credentials):
-                    break
+            self.renew(ended)
 
     def _renew(self, address: str, credentials: grpc.ChannelCredentials | None, *, may_repeat: bool = True) -> bool:
         """Renew the lease at one node, over a connection of its own. Return whether the node answered."""

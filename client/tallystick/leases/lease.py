@@ -4,6 +4,7 @@
 - The remaining time is counted from before the confirmed request was sent, with this machine's steady clock. The node
   counts from the commit, which is later, so the lease never ends there before it ends here.
 - Properties may be read from any thread; everything else belongs to the event loop's thread.
+- The epoch changes only if a run within the block was paused, and the pause ran out (`runs/pause.py`).
 - A lost lease stays lost. Acquire a new one, then read the state again.
 - A cancelled caller leaves nothing held: acquiring and releasing both finish in the background.
 - A client that waits for a lease watches it instead of polling.
@@ -13,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import Final, Self
 
@@ -28,7 +29,8 @@ from tallystick._watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.abandoned import AbandonedLease
 from tallystick.leases.blocked_loop import BlockedRenewal
-from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.leases.watchdog import expected_to_block
+from tallystick.leases.write_epoch import Upkeep, WriteEpoch
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
 DEFAULT_TTL_S: Final = 10.0
@@ -85,14 +87,13 @@ class Lease:
             raise RuntimeError("a lease can be used only once")
         self._fence.check_free()
         try:
-            await self._acquire()
+            await self._acquire(self._wait_s)
         except BaseException:
             self._unlock_holder()
             raise
-        self._keeping = asyncio.create_task(self._renew_until_lost())
-        self._keeping.add_done_callback(self._on_renewal_ended)
+        self._keep()
         try:
-            self._fence.take(self, self._renew_while_blocked)
+            self._fence.take(self, Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch))
         except Invalid:  # another block of the same object was faster
             await self.__aexit__(None, None, None)
             raise
@@ -162,13 +163,56 @@ class Lease:
         """
         await self._renew(self._calls.renewals.renew_single, timeout_s)
 
-    def _renew_while_blocked(self) -> AbstractContextManager[None]:
-        """Renew the lease while a plain function blocks the event loop. In a simulation, functions take no time."""
+    @contextmanager
+    def _renew_while_blocked(self) -> Iterator[None]:
+        renewal = self._blocked_renewal()
+        with expected_to_block(), nullcontext() if renewal is None else renewal.running():
+            yield
+
+    def _renew_in_step(self, name: str) -> AbstractContextManager[None]:
+        renewal = self._blocked_renewal()
+        return nullcontext() if renewal is None else self._calls.renewals.watchdog.step(name, renewal)
+
+    def _blocked_renewal(self) -> BlockedRenewal | None:
+        """Return what renews the lease from another thread. In a simulation, functions take no time and need none."""
         if not isinstance(self._calls.outside, SystemEnvironment):
-            return nullcontext()
+            return None
         request = lease_pb2.RenewLeaseRequest(agent=self._ref, epoch=self.epoch)
-        renewal = BlockedRenewal(self._calls, request, self._ttl_s / RENEWALS, lambda: self.is_held, self._confirm)
-        return renewal.running()
+        pause_s = self._ttl_s / RENEWALS
+        return BlockedRenewal(
+            self._calls, request, pause_s, lambda: self.is_held, lambda: self._confirmed_s, self._confirm
+        )
+
+    def _keep(self) -> None:
+        self._keeping = asyncio.create_task(self._renew_until_lost())
+        self._keeping.add_done_callback(self._on_renewal_ended)
+
+    async def _raise_epoch(self) -> None:
+        """Release the lease and acquire it again at once. If that fails in any way, the lease is lost."""
+        if self._keeping is None or not self.is_held:
+            raise self._lost_error()
+        self._keeping.cancel()
+        epoch = self.epoch
+        try:
+            release = lease_pb2.ReleaseLeaseRequest(agent=self._ref, epoch=epoch, actor=self._actor)
+            await self._calls.write(lambda node: node.leases.ReleaseLease, release, key="", timeout_s=None)
+            await self._acquire(wait_s=0.0)
+        except BaseException as error:
+            self.lose()
+            if isinstance(error, TallystickError):
+                raise self._lost_error() from error
+            raise
+        if self.epoch != epoch + 1:
+            self.lose()
+            raise self._lost_error()
+        self._keep()
+
+    def _abandon(self) -> None:
+        """Let the lease run out instead of releasing it, as if this program had died."""
+        keeping, self._keeping = self._keeping, None
+        if keeping is not None:
+            keeping.cancel()
+        self.lose()
 
     def _confirm(self, sent_s: float) -> None:
         """Record that the renewal that was sent at this time succeeded. Safe to call from any thread."""
@@ -246,9 +290,9 @@ class Lease:
             raise RuntimeError("acquire the lease with `async with`")
         return self._info
 
-    async def _acquire(self) -> None:
+    async def _acquire(self, wait_s: float) -> None:
         clock = self._calls.outside.clock
-        deadline_s = clock() + self._wait_s
+        deadline_s = clock() + wait_s
         request = lease_pb2.AcquireLeaseRequest(
             agent=self._ref,
             holder=self._holder,
@@ -293,13 +337,20 @@ class Lease:
                 return True
         return False
 
-    async def _ends(self) -> None:
+    async def _newest_epoch(self) -> int:
+        """Return the epoch of the log's newest lease, whoever holds it or has held it."""
+        return (await self._describe()).lease.epoch
+
+    async def _describe(self) -> lease_pb2.DescribeLeaseResponse:
         read = lease_pb2.DescribeLeaseRequest(
             agent=self._ref, options=self._calls.session.read_options(Consistency.LINEARIZABLE)
         )
-        found = await self._calls.read(
+        return await self._calls.read(
             lambda node: node.leases.DescribeLease, read, consistency=Consistency.LINEARIZABLE, timeout_s=None
         )
+
+    async def _ends(self) -> None:
+        found = await self._describe()
         if not convert.lease_info(found.lease).is_held:
             return
         owner = self._ref.owner if self._ref.HasField("owner") else None

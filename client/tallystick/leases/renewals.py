@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._rpc import call_limits
 from tallystick.errors import Reason, TallystickError, error_for
+from tallystick.leases.watchdog import Watchdog
 from tallystick.v1 import lease_pb2
 
 if TYPE_CHECKING:
@@ -51,9 +52,14 @@ class _Renewal(NamedTuple):
 
 
 class Renewals:
-    """Sends the renewals of one client."""
+    """Sends the renewals of one client.
+
+    Attributes:
+        watchdog: sends them instead while a step blocks the event loop.
+    """
 
     def __init__(self, calls: Calls) -> None:
+        self.watchdog: Final = Watchdog()
         self._calls = calls
         self._phase: float | None = None
         self._waiting: list[_Renewal] = []

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from tallystick.errors import Invalid, StaleOwner
+from tallystick.errors import Invalid, Refused, StaleOwner, Unavailable
 from tallystick.leases.pause_gate import PauseGate
 
 NO_LEASE: Final = 0
@@ -44,15 +44,41 @@ class HeldLease(Protocol):
         """Mark the lease as lost."""
 
 
+class Upkeep(NamedTuple):
+    """What can be done to keep a lease.
+
+    Attributes:
+        renew_while_blocked: returns a block in which the lease is renewed on another thread.
+        renew_in_step: returns the block for the step with this name. The lease is renewed on another thread if
+            the event loop turns out to be blocked.
+        acquire_again: called after a refused write, which is then repeated. Only runs and pauses have it.
+        raise_epoch: replaces the lease by one with the next epoch, or raises `StaleOwner`.
+    """
+
+    renew_while_blocked: Callable[[], AbstractContextManager[None]] = nullcontext
+    renew_in_step: Callable[[str], AbstractContextManager[object]] = nullcontext
+    acquire_again: AcquireAgain | None = None
+    raise_epoch: Callable[[], Awaitable[None]] | None = None
+
+
+_NO_UPKEEP: Final = Upkeep()
+
+
 class WriteEpoch:
     """Gives writes their epoch, and refuses them after the lease was lost. Without a lease the epoch is 0."""
 
     def __init__(self) -> None:
         self._held: HeldLease | None = None
-        self._renew_while_blocked: Callable[[], AbstractContextManager[None]] = nullcontext
-        self._acquire_again: AcquireAgain | None = None
+        self._upkeep = _NO_UPKEEP
+        self.undecided_writes = 0
+        """The number of writes that were sent and got no answer, so that they may still be applied."""
         self.gate: PauseGate | None = None
         """Set during a run: its writes wait while it is paused."""
+
+    @property
+    def lease(self) -> HeldLease | None:
+        """The lease that writes use, even if it was lost."""
+        return self._held
 
     @property
     def is_held(self) -> bool:
@@ -81,29 +107,32 @@ class WriteEpoch:
                 metadata={"field": "lease"},
             )
 
-    def take(
-        self,
-        held: HeldLease,
-        renew_while_blocked: Callable[[], AbstractContextManager[None]] = nullcontext,
-        acquire_again: AcquireAgain | None = None,
-    ) -> None:
-        """Use this lease for later writes.
-
-        Args:
-            renew_while_blocked: returns a block in which the lease is renewed on another thread.
-            acquire_again: called after a refused write, which is then repeated.
-        """
+    def take(self, held: HeldLease, upkeep: Upkeep = _NO_UPKEEP) -> None:
+        """Use this lease for later writes."""
         self.check_free()
-        self._held, self._renew_while_blocked, self._acquire_again = held, renew_while_blocked, acquire_again
+        self._held, self._upkeep = held, upkeep
 
     def leave(self, held: HeldLease) -> None:
         """Stop using this lease. Does nothing if another one is in use."""
         if self._held is held:
-            self._held, self._renew_while_blocked, self._acquire_again = None, nullcontext, None
+            self._held, self._upkeep = None, _NO_UPKEEP
 
     def renewed_while_blocked(self) -> AbstractContextManager[None]:
         """Return a block that may block the event loop: the lease, if there is one, is renewed meanwhile."""
-        return self._renew_while_blocked()
+        return self._upkeep.renew_while_blocked()
+
+    def renewed_in_step(self, name: str) -> AbstractContextManager[object]:
+        """Return the block for a step: the lease, if there is one, is renewed even if the step blocks."""
+        return self._upkeep.renew_in_step(name)
+
+    async def raise_epoch(self) -> None:
+        """Continue under the next epoch, so that the nodes refuse all writes that are still on their way.
+
+        Raises:
+            StaleOwner: the lease was lost, or another client acquired it in between.
+        """
+        if self._upkeep.raise_epoch is not None:
+            await self._upkeep.raise_epoch()
 
     async def send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         """Send a write that has its epoch. After a refusal the lease is lost, or it is acquired again.
@@ -113,19 +142,33 @@ class WriteEpoch:
         """
         if self.gate is None:
             return await self._send(request, send)
+        held = self._held
+        before = NO_LEASE if held is None else held.epoch
         async with self.gate.write():
+            if held is not None and request.epoch == before:  # the epoch may have been raised after a pause
+                request.epoch = held.epoch
             return await self._send(request, send)
 
     async def _send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         try:
-            return await send()
+            return await self._counted(send)
         except StaleOwner:
             self.refused(request.epoch)
-            if self._acquire_again is None or request.epoch == NO_LEASE:
+            if self._upkeep.acquire_again is None or request.epoch == NO_LEASE:
                 raise
-        await self._acquire_again(request.epoch)
+        await self._upkeep.acquire_again(request.epoch)
         request.epoch = self.epoch
-        return await send()
+        return await self._counted(send)
+
+    async def _counted(self, send: Callable[[], Awaitable[T]]) -> T:
+        self.undecided_writes += 1
+        try:
+            answer = await send()
+        except (Refused, Unavailable):
+            self.undecided_writes -= 1
+            raise
+        self.undecided_writes -= 1
+        return answer
 
     def refused(self, epoch: int) -> None:
         """Mark the lease as lost after a node refused a write with its epoch."""

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self, TypeAlias
 
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import Lease
-from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.leases.write_epoch import Upkeep, WriteEpoch
 from tallystick.runs.holder import place_of
 
 log = logging.getLogger(__name__)
@@ -47,8 +47,14 @@ class RunLease:
     async def __aenter__(self) -> Self:
         self._fence.check_free()
         self._lease = await self._acquire()
+        upkeep = Upkeep(
+            self._own.renewed_while_blocked,
+            self._own.renewed_in_step,
+            self.acquire_again,
+            lambda: self.acquire_again(self.epoch, after="a pause"),
+        )
         try:
-            self._fence.take(self, self._renewed_while_blocked, self.acquire_again)
+            self._fence.take(self, upkeep)
         except BaseException:
             await self._lease.__aexit__(None, None, None)
             raise
@@ -77,8 +83,11 @@ class RunLease:
         """Mark the current lease as lost, after a node refused a write."""
         self._held.lose()
 
-    async def acquire_again(self, epoch: int) -> None:
-        """Acquire the lease again, after a write with this epoch was refused.
+    async def acquire_again(self, epoch: int, *, after: str = "it") -> None:
+        """Acquire the lease again, after a write with this epoch was refused, or to end this epoch.
+
+        Args:
+            after: what has run out, for the log.
 
         Raises:
             StaleOwner: another client has it, or had it meanwhile, and may have changed anything.
@@ -92,11 +101,13 @@ class RunLease:
             with suppress(TallystickError):
                 await self._held.release()
             lease, epoch_now = self._make(self._own, 0.0), 0
-            with suppress(Conflict):
-                epoch_now = (await lease.__aenter__()).epoch
+            # To acquire it only to find out would end the run of the other client, if its lease has run out too.
+            if await lease._newest_epoch() == epoch:  # noqa: SLF001 - it is no part of the public class
+                with suppress(Conflict):
+                    epoch_now = (await lease.__aenter__()).epoch
             if epoch_now == epoch + 1 and not self._is_left:
                 self._lease = lease
-                log.warning("acquired the lease of agent %s again, after it had run out", self._agent)
+                log.warning("acquired the lease of agent %s again, after %s had run out", self._agent, after)
                 return
             self._lost = StaleOwner(
                 f"the lease of agent {self._agent!r} ran out, and another client had it meanwhile",
@@ -126,9 +137,6 @@ class RunLease:
             if holder != waits_for:
                 waits_for = holder
                 log.warning("agent %s runs in %s: waiting until that ends", self._agent, place_of(holder))
-
-    def _renewed_while_blocked(self) -> AbstractContextManager[None]:
-        return self._own.renewed_while_blocked()
 
     @property
     def _held(self) -> Lease:

@@ -9,6 +9,9 @@ Both sides signal by leases of reserved names, which need no agent and end with 
 The run keeps renewing the agent's lease, and the pause writes with its epoch. If the lease were released, a waiting
 supervisor or run could acquire it first, and the paused run could not continue.
 
+Only if a pause runs out does the run take a new epoch, since a write of the pause may still be on its way. For the same
+reason, a pause with a write that got no answer is left to run out.
+
 Both sides poll, since a watch for each run would use up the calls that a node serves at once.
 """
 
@@ -17,21 +20,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from types import TracebackType
 from typing import Final, Self
 
 from tallystick._model import convert
 from tallystick._model.digests import digest_of
-from tallystick._model.listings import PAUSES, LeaseInfo
+from tallystick._model.events import LeaseEvent
+from tallystick._model.listings import PAUSES, LeaseChange, LeaseInfo
 from tallystick._model.log import MAIN, Consistency
 from tallystick._rpc.calls import Calls
-from tallystick.errors import Conflict, Reason, TallystickError
+from tallystick._watch import watch
+from tallystick.errors import Compacted, Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, Lease
 from tallystick.leases.pause_gate import PauseGate
-from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.leases.write_epoch import Upkeep, WriteEpoch
 from tallystick.runs.holder import holder_name, place_of
-from tallystick.v1 import common_pb2, lease_pb2
+from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
 POLL_S: Final = 1.0
 """Interval at which a run checks whether a pause is asked for."""
@@ -69,6 +74,18 @@ class PauseLeases:
         self.calls.session.saw(found.header.revision)
         return convert.lease_info(found.lease)
 
+    async def was_released(self, request: LeaseInfo, now: LeaseInfo) -> bool:
+        """Return whether the request for a pause that is over was released by its holder, and did not run out."""
+        if now.epoch == request.epoch:
+            return now.change is LeaseChange.RELEASED
+        asked = state_pb2.WatchRequest(namespace=self.asked.namespace, agent=self.asked.agent, owner=self.asked.owner)
+        with suppress(Compacted):  # the next pause has begun, so only the events tell
+            async with aclosing(watch(self.calls, asked, request.revision, None)) as events:
+                async for event in events:
+                    if isinstance(event, LeaseEvent) and event.change is not LeaseChange.ACQUIRED:
+                        return event.change is LeaseChange.RELEASED
+        return False
+
     def is_in_use(self, lease: LeaseInfo) -> bool:
         """Return whether a lease is held, by a program that is not known to be dead."""
         return lease.is_held and not (self.calls.holders is not None and self.calls.holders.is_dead(lease.holder))
@@ -91,13 +108,15 @@ class Pause:
         leases = self._leases
         deadline_s = leases.calls.outside.clock() + self._wait_s
         async with AsyncExitStack() as stack:
+            request = leases.lease(leases.asked, self._held.request, wait_s=self._wait_s)
             try:
-                await stack.enter_async_context(leases.lease(leases.asked, self._held.request, wait_s=self._wait_s))
+                await stack.enter_async_context(request)
             except Conflict as held:
                 raise self._refusal("is already paused by {}", held.metadata.get("holder", "")) from None
             stack.push_async_callback(self._own.aclose)
             await self._wait_for_lease(deadline_s)
-            self._fence.take(self._held, self.renewed_while_blocked, self._ask_again)
+            self._fence.take(self._held, Upkeep(self.renewed_while_blocked, self._renewed_in_step, self._ask_again))
+            stack.callback(self._abandon_if_undecided, request, self._fence.undecided_writes)
             stack.callback(self._fence.leave, self._held)
             stack.push_async_callback(leases.calls.background.settle, leases.log.agent)  # while writes have the epoch
             self._stack = stack.pop_all()
@@ -113,6 +132,15 @@ class Pause:
         """Keep the pause within a block that blocks the event loop, as `input()` does."""
         with self._held.request.renewed_while_blocked(), self._held.lease.renewed_while_blocked():
             yield
+
+    @contextmanager
+    def _renewed_in_step(self, name: str) -> Iterator[None]:
+        with self._held.request.renewed_in_step(name), self._held.lease.renewed_in_step(name):
+            yield
+
+    def _abandon_if_undecided(self, request: Lease, undecided_before: int) -> None:
+        if self._fence.undecided_writes > undecided_before and not self._held.lease.is_held:
+            request._abandon()  # noqa: SLF001 - it is no part of the public class
 
     async def _wait_for_lease(self, deadline_s: float) -> None:
         """Acquire the agent's lease if it is free, or wait until its run hands it over."""
@@ -172,6 +200,8 @@ class PauseGrants:
         self._leases = leases
         self._fence = fence
         self._granted = ""
+        self._request: LeaseInfo | None = None
+        """The request of the pause that may know the current epoch."""
 
     @asynccontextmanager
     async def granting(self) -> AsyncGenerator[PauseGate]:
@@ -201,12 +231,19 @@ class PauseGrants:
     async def _check(self, gate: PauseGate) -> None:
         leases = self._leases
         asked = await leases.describe(leases.asked)
-        if not leases.is_in_use(asked):
+        is_asked = leases.is_in_use(asked)
+        if self._request is not None and not (is_asked and asked.epoch == self._request.epoch):
+            if not await leases.was_released(self._request, asked):
+                with suppress(StaleOwner):  # the next write of the run raises it
+                    await self._fence.raise_epoch()
+            self._request = None
+        if not is_asked:
             gate.open()
             return
         gate.close()
         grant = _grant(asked.epoch, self._fence.epoch)
         if gate.is_paused and grant != self._granted:
+            self._request = asked
             with suppress(Conflict):  # a run was killed while it held this lease, which expires
                 async with leases.lease(leases.granted, WriteEpoch(), holder=grant):
                     self._granted = grant

@@ -277,8 +277,9 @@ def test_a_write_that_outlasts_its_run_does_not_acquire_the_lease_again(turns: i
             again: list[asyncio.Future[None]] = []
 
             async def work(agent: Agent) -> None:
-                assert agent._fence._acquire_again is not None
-                again.append(asyncio.ensure_future(agent._fence._acquire_again(agent.epoch)))  # as after a refusal
+                acquire_again = agent._fence._upkeep.acquire_again
+                assert acquire_again is not None
+                again.append(asyncio.ensure_future(acquire_again(agent.epoch)))  # as after a refusal
                 for _ in range(turns):
                     await asyncio.sleep(0)
                 raise ZeroDivisionError

@@ -1,0 +1,62 @@
+"""Read the stored names of steps, which `runs/names.py` makes, to show them to people."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+BOOKKEEPING: Final = "tallystick."
+"""The start of the labels of steps that have no effect, and only store what a run must remember."""
+
+ERROR: Final = f"{BOOKKEEPING}error"
+"""The label of the step whose result is the error that ended an execution of a run."""
+
+ERROR_CHARS: Final = 1000
+"""Maximum length of that result, which is the type and the text of the error."""
+
+_NAME: Final = re.compile(
+    r"run::(?P<identity>[^:]+):(?P<number>[0-9]{8})(?:\.ended|:(?P<label>[^:]+):[^:]+:[0-9]+)",
+)
+_NUMBERS: Final = 100_000_000
+
+
+class RunStep(NamedTuple):
+    """The parts of the name of a step that belongs to one run.
+
+    Attributes:
+        identity: the digest of the run's function and arguments.
+        number: 1 for the first run with this identity, then 2, and so on.
+        label: the name of the step or of its function; "" for the step that records the end of the run.
+    """
+
+    identity: str
+    number: int
+    label: str
+
+
+def run_step_of(name: str) -> RunStep | None:
+    """Return the parts of a step's name, or None if the step does not belong to one run."""
+    found = _NAME.fullmatch(name)
+    return found and RunStep(found["identity"], _NUMBERS - int(found["number"]), found["label"] or "")
+
+
+def is_bookkeeping(name: str) -> bool:
+    """Return whether a step only stores what a run must remember."""
+    parts = run_step_of(name)
+    return parts is not None and parts.label.startswith(BOOKKEEPING)
+
+
+def is_error(name: str) -> bool:
+    """Return whether the result of a step is the error that ended an execution of a run."""
+    parts = run_step_of(name)
+    return parts is not None and parts.label == ERROR
+
+
+def readable_name(name: str) -> str:
+    """Return the name of a step without the digests that runs add. Bookkeeping is shown in parentheses."""
+    parts = run_step_of(name)
+    if parts is None:
+        return name.removeprefix("once::")
+    if parts.label.startswith(BOOKKEEPING):
+        return f"({parts.label.removeprefix(BOOKKEEPING)})"
+    return parts.label or "end of the run"

@@ -1,0 +1,146 @@
+"""Renew leases while an async step blocks the event loop, as a call of a blocking SDK does.
+
+Without that, the lease would run out, and a second worker would run the step at the same time.
+
+- A client has one thread for this, which exists only while steps run. It sends nothing while the loop responds.
+- A lease is renewed only while one of its steps runs, because a program that hangs elsewhere must lose its lease.
+- A step that is past its time limit does not count. If it is the one that blocks the loop, no other step counts either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final
+
+from tallystick._model.step_names import readable_name
+from tallystick.leases.blocked_loop import BlockedRenewal
+
+CHECK_S: Final = 0.1
+"""The interval at which the thread checks the event loop."""
+
+_LATE_PERIODS: Final = 1.25
+"""The thread renews a lease after this many of its periods. The event loop does so after at most 1.1."""
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False, slots=True)
+class _RunningStep:
+    name: str
+    renewal: BlockedRenewal
+    task: asyncio.Task[object] | None
+    deadline_s: float = math.inf
+    is_reported: bool = False
+
+
+_current: Final[ContextVar[_RunningStep | None]] = ContextVar("tallystick_running_step", default=None)
+
+
+@contextmanager
+def renewed_for(timeout_s: float | None) -> Iterator[None]:
+    """Limit how long the step that runs this block keeps its lease while the event loop is blocked.
+
+    Args:
+        timeout_s: the time limit of the step, counted from now; None: it has none.
+    """
+    step = _current.get()
+    if step is None or timeout_s is None:
+        yield
+        return
+    before_s, step.deadline_s = step.deadline_s, time.monotonic() + timeout_s
+    try:
+        yield
+    finally:
+        step.deadline_s = before_s
+
+
+@contextmanager
+def expected_to_block() -> Iterator[None]:
+    """Do not warn about the current step within this block, in which a plain function blocks the loop by design."""
+    step = _current.get()
+    if step is None:
+        yield
+        return
+    was_reported, step.is_reported = step.is_reported, True
+    try:
+        yield
+    finally:
+        step.is_reported = was_reported
+
+
+class Watchdog:
+    """Watches the event loop of one client while its steps run."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._steps: dict[_RunningStep, None] = {}
+        """The running steps, in the order in which they began."""
+        self._has_thread = False
+
+    @contextmanager
+    def step(self, name: str, renewal: BlockedRenewal) -> Iterator[None]:
+        """Renew a lease whenever the event loop is blocked within the block, in which a step runs."""
+        step = _RunningStep(name, renewal, asyncio.current_task())
+        with self._lock:
+            if not self._has_thread:
+                loop = asyncio.get_running_loop()
+                threading.Thread(target=self._watch, args=(loop,), name="tallystick watchdog", daemon=True).start()
+                self._has_thread = True
+            self._steps[step] = None
+        outer = _current.get()
+        _current.set(step)
+        try:
+            yield
+        finally:
+            _current.set(outer)  # a token would be refused if the garbage collector closes the coroutine
+            self._steps.pop(step)
+
+    def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        has_responded = threading.Event()
+        has_responded.set()
+        while self._is_needed(loop):
+            if has_responded.is_set():
+                has_responded.clear()
+                try:
+                    loop.call_soon_threadsafe(has_responded.set)
+                except RuntimeError:  # the loop was closed just now
+                    continue
+            time.sleep(CHECK_S)
+            if not has_responded.is_set() and loop.is_running():
+                self._renew(asyncio.current_task(loop))
+
+    def _is_needed(self, loop: asyncio.AbstractEventLoop) -> bool:
+        with self._lock:
+            self._has_thread = bool(self._steps) and not loop.is_closed()
+            return self._has_thread
+
+    def _renew(self, blocking: asyncio.Task[object] | None) -> None:
+        """Renew the leases that the event loop is late for, while this task blocks it."""
+        steps, now_s = list(self._steps), time.monotonic()
+        suspects = [step for step in steps if step.task is blocking]
+        if any(step.deadline_s <= now_s for step in suspects):
+            return
+        for step in steps:
+            if now_s < step.deadline_s and step.renewal.is_due(_LATE_PERIODS):
+                _report(suspects[-1] if suspects else step, is_blocking=bool(suspects))
+                step.renewal.renew()
+
+
+def _report(step: _RunningStep, *, is_blocking: bool) -> None:
+    if not step.is_reported:
+        step.is_reported = True
+        log.warning(
+            "the event loop is blocked %s step %s of agent %s, so a thread renews the lease. "
+            "Move blocking calls into `await asyncio.to_thread(...)`",
+            "by" if is_blocking else "during",
+            readable_name(step.name),
+            step.renewal.request.agent.agent,
+        )

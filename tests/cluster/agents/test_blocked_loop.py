@@ -1,0 +1,52 @@
+"""An async step blocks the event loop for longer than the lease of its run lasts."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+
+import tallystick
+from tallystick.leases.watchdog import renewed_for
+from tests.wait import until_sync
+
+TTL_S = 2.0
+
+
+def test_the_lease_is_kept_while_a_step_blocks_but_not_beyond_its_time_limit(tmp_path, caplog):
+    store = str(tmp_path / "agents")
+
+    def is_held(name):
+        return watcher.agent(name).describe_lease().is_held
+
+    @tallystick.step(name="calls-a-blocking-sdk")
+    async def blocks():
+        time.sleep(2 * TTL_S)  # noqa: ASYNC251
+        return is_held("kept")
+
+    @tallystick.step
+    async def waits():
+        await asyncio.sleep(1)
+
+    @tallystick.step
+    async def hangs():
+        await asyncio.sleep(0.5)
+        with renewed_for(0.1):
+            until_sync(lambda: not is_held("lost"))
+
+    async def kept(agent):
+        return await blocks(), agent.epoch
+
+    async def lost(_agent):
+        await asyncio.gather(waits(), hangs())
+
+    async def main():
+        async with tallystick.connect(store, timeout_s=60) as client:
+            assert await client.agent("kept").run(kept, ttl_s=TTL_S) == (True, 1)
+            (warning,) = [each for each in caplog.messages if "event loop is blocked" in each]
+            assert "by step calls-a-blocking-sdk of agent kept" in warning
+            await client.agent("lost").run(lost, ttl_s=TTL_S)
+
+    with tallystick.sync.connect(store, timeout_s=60) as watcher:
+        asyncio.run(main())
+    until_sync(lambda: "tallystick watchdog" not in {thread.name for thread in threading.enumerate()})
