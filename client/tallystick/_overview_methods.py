@@ -83,4 +83,6 @@ def page_size(field: str, items: int) -> int:
 
 def _summary(agent: reads_pb2.AgentSummary) -> AgentSummary:
     activity, reason = _ACTIVITIES[agent.activity], _REASONS.get(agent.stop_reason)
-    return AgentSummary(agent.name, activity, agent.seq, agent.time_unix_ms, agent.holder, agent.questions, reason)
+    return AgentSummary(
+        agent.name, activity, agent.seq, agent.time_unix_ms, agent.holder, agent.questions, reason, agent.error or None
+    )

@@ -232,6 +232,16 @@ def test_steps_of_a_dead_program_are_settled_while_its_successor_runs(tab, clien
     assert [each.cause for each in written(agent)] == ["console:settle"] * 2
 
 
+def test_a_step_that_a_restart_repeats_is_not_offered_to_settle(tab, client):
+    steps = client.agent("drafter").steps
+    steps.begin(f"run::{'a' * 16}:99999999:shop.draft:{'b' * 16}:1")
+    steps.begin("once::mail:7")
+    page = show(tab, client.agent("drafter"), list="steps")
+    expect(page.get_by_text("no result, a restart repeats it")).to_be_visible()
+    expect(page.get_by_role("button", name="Settle once::mail:7")).to_be_visible()
+    expect(page.get_by_role("button", name="Settle run::")).to_have_count(0)
+
+
 def test_a_large_state_is_edited_in_parts_and_exported(tab, client, tmp_path):
     with counting(client, "team/worker", text="x" * 1_000_000) as agent:
         page = show(tab, agent)

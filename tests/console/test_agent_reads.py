@@ -11,6 +11,7 @@ import pytest
 
 import tallystick
 from tallystick import ChangeKind, Mutation, ObservedContext, TallystickError, ops
+from tallystick._model.step_names import readable_name
 from tallystick_node.console import formats, limits
 from tallystick_node.console.agent.context_reads import read_up_to
 from tallystick_node.console.agent.knowledge import Since, read_changes, read_knowledge
@@ -18,7 +19,6 @@ from tallystick_node.console.agent.log_reads import read_backward, read_head
 from tallystick_node.console.agent.marks import marks_of
 from tallystick_node.console.agent.points import Selection, Zoom, find_point, parse_time
 from tallystick_node.console.agent.steps import read_attempts, read_outcome
-from tallystick_node.console.agent.summaries import step_label
 from tallystick_node.console.agent.writers import read_writers
 from tests.console.harness import on_thread
 
@@ -230,7 +230,7 @@ def test_of_many_steps_the_open_ones_and_those_near_the_point_are_read(run, monk
         assert [step.name for step in (await read_attempts(agent, head, 1)).every] == ["open", "s1", "s0"]
 
     run(test)
-    assert step_label("run::ab12:99999999:shop.pay:cd34:1") == "shop.pay"
+    assert readable_name("run::ab12:99999999:shop.pay:cd34:1") == "shop.pay"
 
 
 def test_marks_of_each_lane(run):

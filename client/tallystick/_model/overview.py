@@ -9,6 +9,7 @@ from datetime import datetime
 
 from tallystick._model.json import to_time
 from tallystick._model.log import Revision
+from tallystick._model.pickled import reads_older_pickles
 
 
 class Activity(enum.StrEnum):
@@ -42,6 +43,7 @@ class StopReason(enum.StrEnum):
     """Its newest step belongs to a run that has not ended: the run raised an exception, or was cancelled."""
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class AgentSummary:
     """An agent in an overview.
@@ -52,6 +54,8 @@ class AgentSummary:
         holder: the holder of its lease; "" if none is held.
         questions: number of its questions without an answer.
         stop_reason: None unless it is stopped.
+        error: type and text of the exception that ended its run, such as `KeyError: 'choices'`. None unless it is
+            stopped, and has begun no step since.
     """
 
     name: str
@@ -61,6 +65,7 @@ class AgentSummary:
     holder: str
     questions: int
     stop_reason: StopReason | None = None
+    error: str | None = None
 
     @property
     def time(self) -> datetime | None:

@@ -503,6 +503,7 @@ class AgentSummary(_message.Message):
     HOLDER_FIELD_NUMBER: _builtins.int
     QUESTIONS_FIELD_NUMBER: _builtins.int
     STOP_REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     activity: Global___Activity.ValueType
     seq: _builtins.int
@@ -514,6 +515,8 @@ class AgentSummary(_message.Message):
     questions: _builtins.int
     """without an answer"""
     stop_reason: Global___StopReason.ValueType
+    error: _builtins.str
+    """of a stopped agent: type and text of the exception that ended its run, if it is stored"""
     def __init__(
         self,
         *,
@@ -524,10 +527,11 @@ class AgentSummary(_message.Message):
         holder: _builtins.str = ...,
         questions: _builtins.int = ...,
         stop_reason: Global___StopReason.ValueType = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "holder", b"holder", "name", b"name", "questions", b"questions", "seq", b"seq", "stop_reason", b"stop_reason", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "error", b"error", "holder", b"holder", "name", b"name", "questions", b"questions", "seq", b"seq", "stop_reason", b"stop_reason", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,6 +43,7 @@ def overview_response(overview: Overview, header: common_pb2.ResponseHeader) -> 
             holder=agent.holder,
             questions=agent.questions,
             stop_reason=f"STOP_REASON_{agent.stop_reason.name}" if agent.stop_reason else None,
+            error=agent.error,
         )
     return response
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -13,6 +14,7 @@ from tallystick._model.overview import Activity, AgentSummary
 from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.output import cell, console, table, time_cell, write_json
+from tallystick_node.cli.steps import shortened
 
 _PAGE: Final = 1000
 _CALLS: Final = 200
@@ -31,10 +33,35 @@ async def list_by_activity(connection: Connection, activity: Activity, prefix: s
         return
     if agents:
         rows = [_row(agent) for agent in agents[:limit]]
-        console().print(table(("agent", "seq", "changed", "lease", "questions", "stopped"), rows))
+        head = ("agent", "seq", "changed", "lease", "questions", "stopped")
+        console().print(table(*with_errors(head, rows, [agent.error for agent in agents[:limit]])))
     click.echo(", ".join(f"{counts[each]} {each}" for each in Activity))
     if len(agents) > limit:
         click.echo(f"more agents exist; raise --limit (now {limit})", err=True)
+
+
+async def read_errors(client: tallystick.Client, prefix: str, after: str, last: str) -> dict[str, str]:
+    """Return the errors that ended the runs of agents, for the names after `after` and at least up to `last`.
+
+    A node that is too old, or is still counting its agents, tells none or only some.
+    """
+    errors: dict[str, str] = {}
+    with suppress(tallystick.Unavailable):
+        while after < last:
+            page = await client.overview(state=Activity.STOPPED, prefix=prefix, after=after, limit=_PAGE)
+            errors |= {agent.name: agent.error for agent in page.agents if agent.error}
+            after = page.next_after or last
+    return errors
+
+
+def with_errors(
+    head: Sequence[str], rows: list[list[Text]], errors: Sequence[str | None]
+) -> tuple[Sequence[str], list[list[Text]]]:
+    """Return the head and the rows of a table of agents, with a column for errors if there are any."""
+    if not any(errors):
+        return head, rows
+    cells = [cell(shortened(error), "red") if error else cell("-") for error in errors]
+    return (*head, "error"), [[*row, each] for row, each in zip(rows, cells, strict=True)]
 
 
 async def _read(

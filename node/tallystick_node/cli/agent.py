@@ -18,7 +18,7 @@ from tallystick import Compacted, DecidedMutation, MutationEvent
 from tallystick._model.overview import Activity
 from tallystick._printable import one_line, printable
 from tallystick_node.cli import json_records
-from tallystick_node.cli.activities import list_by_activity
+from tallystick_node.cli.activities import list_by_activity, read_errors, with_errors
 from tallystick_node.cli.branches import branch_option, delete_branch, fork, fork_team, list_branches
 from tallystick_node.cli.causality import changed, compare
 from tallystick_node.cli.checkpoints import list_checkpoints, pin, unpin
@@ -93,9 +93,10 @@ def list_agents(
 async def _list(connection: Connection, prefix: str, limit: int, after: str) -> None:
     async with connection.open() as client:
         infos, more = await _take(client.agents(prefix=prefix, after=after), limit)
+        errors = await read_errors(client, prefix, after, infos[-1].name if infos else "")
     if connection.as_json:
         for info in infos:
-            write_json(json_records.agent_info(info), indent=False)
+            write_json({**json_records.agent_info(info), "error": errors.get(info.name)}, indent=False)
         return
     rows = [
         [
@@ -108,7 +109,8 @@ async def _list(connection: Connection, prefix: str, limit: int, after: str) -> 
         ]
         for info in infos
     ]
-    console().print(table(("agent", "seq", "checkpoint", "log", "last mutation", "lease"), rows))
+    head = ("agent", "seq", "checkpoint", "log", "last mutation", "lease")
+    console().print(table(*with_errors(head, rows, [errors.get(info.name) for info in infos])))
     if more:
         click.echo(f"more agents exist; raise --limit (now {limit})", err=True)
 

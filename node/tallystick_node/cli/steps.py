@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import heapq
+from contextlib import aclosing
 
 import click
 from rich.text import Text
 
 from tallystick import Step, StepStatus
+from tallystick._model.step_names import is_bookkeeping, is_error, readable_name
 from tallystick._printable import printable
 from tallystick.steps.values import SETTLED, StepError
 from tallystick_node.cli import json_records
@@ -16,8 +18,10 @@ from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
+from tallystick_node.cli.step_groups import by_run
 
 _WIDTH = 80
+_HEAD = ("step", "status", "attempt", "by", "begun", "ended", "result")
 _STATUSES = click.Choice([status.value for status in StepStatus])
 _STYLES = {StepStatus.BEGUN: "yellow", StepStatus.COMPLETED: "green", StepStatus.FAILED: "red"}
 
@@ -35,35 +39,46 @@ _STYLES = {StepStatus.BEGUN: "yellow", StepStatus.COMPLETED: "green", StepStatus
 @branch_option
 @connection_options
 def show_steps(connection: Connection, name: str, branch: str, status: str | None, limit: int) -> None:
-    """List an agent's steps by name. Shows each with its newest attempt. With --json: JSON Lines."""
-    asyncio.run(_show(connection, name, branch, status, limit))
+    """List an agent's newest steps in the order in which they ran, grouped by run. Shows each with its newest attempt.
+
+    With --json: JSON Lines, ordered by name.
+    """
+    asyncio.run((_write if connection.as_json else _show)(connection, name, branch, status, limit))
+
+
+async def _write(connection: Connection, name: str, branch: str, status: str | None, limit: int) -> None:
+    async with (
+        connection.open() as client,
+        aclosing(client.agent(name, branch=branch).steps.list(results=True)) as steps,
+    ):
+        async for step in steps:
+            if status in (None, step.status):
+                write_json(json_records.step(step), indent=False)
+                limit -= 1
+                if not limit:
+                    return
 
 
 async def _show(connection: Connection, name: str, branch: str, status: str | None, limit: int) -> None:
-    steps: list[Step] = []
+    newest: list[tuple[int, Step]] = []
     more = False
     async with connection.open() as client:
         async for step in client.agent(name, branch=branch).steps.list(results=True):
-            if status not in (None, step.status):
-                continue
-            more = len(steps) == limit
-            if more:
-                break
-            steps.append(step)
-    if connection.as_json:
-        for step in steps:
-            write_json(json_records.step(step), indent=False)
-        return
-    steps.sort(key=lambda step: _by_number(step.name))
-    head = ("step", "status", "attempt", "by", "begun", "ended", "result")
-    console().print(table(head, [_row(step) for step in steps]))
+            if status in (None, step.status):
+                more = len(newest) == limit
+                (heapq.heappushpop if more else heapq.heappush)(newest, (step.begun_seq, step))
+    groups = by_run([step for _, step in sorted(newest)])
+    for title, steps in groups or [("", [])]:
+        if title or len(groups) > 1:
+            console().print(Text(title or "outside runs", style="bold"))
+        console().print(table(_HEAD, [_row(step) for step in steps]))
     if more:
         click.echo(f"more steps exist; raise --limit (now {limit})", err=True)
 
 
-def _by_number(name: str) -> list[tuple[int, str]]:
-    """Return a key that sorts pay-2 before pay-10."""
-    return [(int(part), "") if part.isdecimal() else (0, part) for part in re.split(r"([0-9]+)", name)]
+def shortened(text: str) -> str:
+    """Return the start of a text, for a cell of a table."""
+    return text if len(text) <= _WIDTH else text[: _WIDTH - 1] + "…"
 
 
 @click.command("end-step")
@@ -106,12 +121,17 @@ def _row(step: Step) -> list[Text]:
         came = compact_json(step.result, _WIDTH)
     if step.refused_change_json:
         came = f"change refused: {came}"
+    status = cell(step.status, _STYLES[step.status])
+    if step.status is StepStatus.COMPLETED and is_bookkeeping(step.name):
+        status = cell("noted", "dim")
+        if is_error(step.name):
+            status, came = cell("raised", "red"), str(step.result)
     return [
-        cell(step.name),
-        cell(step.status, _STYLES[step.status]),
+        cell(step.name if step.status is StepStatus.BEGUN else readable_name(step.name)),  # `end-step` needs it whole
+        status,
         cell(step.attempt),
         cell(step.actor or "-"),
         time_cell(step.begun),
         cell("-") if step.ended is None else time_cell(step.ended),
-        cell(came if len(came) <= _WIDTH else came[: _WIDTH - 1] + "…"),
+        cell(shortened(came)),
     ]

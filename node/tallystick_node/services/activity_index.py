@@ -11,10 +11,12 @@ from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Collection, Generator, Iterator, Reversible
 from itertools import filterfalse
-from typing import Final
+from typing import Final, NamedTuple
 
 from tallystick._model.listings import PAUSES, QUESTIONS
 from tallystick._model.overview import Activity, StopReason
+from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error
+from tallystick.v1 import state_pb2
 from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, questions_prefix
 from tallystick_node.core import runs
 from tallystick_node.core.json_values import load_json
@@ -34,6 +36,13 @@ _BY_STATUS: Final = {
 }
 _SMALL_BATCHES: Final = 4
 """Agents with leases, questions or changes take about this many times longer to look at."""
+
+
+class _Stop(NamedTuple):
+    """Why a program has stopped. `error_step` names the step that has the error of its run; "" if none has."""
+
+    reason: StopReason
+    error_step: str = ""
 
 
 class ActivityIndex:
@@ -56,6 +65,7 @@ class ActivityIndex:
         self.holders: dict[str, str] = {}
         self.questions = Counter[str]()
         self.stop_reasons: dict[str, StopReason] = {}
+        self._error_steps: dict[str, str] = {}
         self._activities: dict[str, Activity] = {}
         """Of the agents that are not idle."""
         self._askers: dict[str, str] = {}
@@ -83,6 +93,14 @@ class ActivityIndex:
         """Return the activity of an agent in `names`."""
         return self._activities.get(name, Activity.IDLE)
 
+    def error(self, log: LogRecord) -> str | None:
+        """Return the error that ended the run of the agent with this log, if it is stopped and one is stored."""
+        step = self._error_steps.get(log.target.agent)
+        end = None if step is None else self._queries.step_end(log, step)
+        payload = None if end is None else load_json(state_pb2.Mutation.FromString(end.raw).payload)
+        text = payload.get("result") if isinstance(payload, dict) else None
+        return text[:ERROR_CHARS] if isinstance(text, str) else None
+
     def _batches(self) -> Iterator[None]:
         yield from self._look_at_all()
         self._has_all = True
@@ -109,8 +127,8 @@ class ActivityIndex:
         owned = [name for name in found if name.startswith(OWNED)] if _may_be_owned(found) else []
         others = {*owned, *found.keys() & self._activities.keys()}  # the latter were looked at with their questions
         for name, ended in found.items() if any(found.values()) else ():
-            if ended is not None and name not in others and (reason := (yield from self._stop_reason(ended))):
-                self._place(name, reason, has_log=True)
+            if ended is not None and name not in others and (stop := (yield from self._stop(ended))):
+                self._place(name, stop, has_log=True)
                 others.add(name)
         names, idle = [*filterfalse(others.__contains__, found)], self.names[Activity.IDLE]
         if names and (not idle or idle[-1] < names[0]) and len(self) + len(names) <= limits.OVERVIEW_AGENTS:
@@ -134,8 +152,8 @@ class ActivityIndex:
             found = self._queries.agents(self._namespace, agents)
             for name in sorted(agents):
                 ended = found.get(name)
-                reason = None if ended is None else (yield from self._stop_reason(ended))
-                self._place(name, reason, has_log=name in found)
+                stop = None if ended is None else (yield from self._stop(ended))
+                self._place(name, stop, has_log=name in found)
 
     def _update_questions(self, names: list[str]) -> set[str]:
         """Return the agents that these questions belong or belonged to."""
@@ -192,28 +210,32 @@ class ActivityIndex:
             self._pause_prefixes.setdefault(name, []).append(prefix)
             self._pausable[prefix] = name
 
-    def _stop_reason(self, ended: EndedLease) -> Generator[None, None, StopReason | None]:
+    def _stop(self, ended: EndedLease) -> Generator[None, None, _Stop | None]:
         step = ended.newest_step or ""
         if step == LONG_LOG:
             step = (yield from self._queries.newest_step(ended.log)) or ""
         status, name = step[:1], step[1:]
+        error_step = name if is_error(name) else ""
+        if is_bookkeeping(name):  # it must not hide that the step before it has failed
+            status = ((yield from self._queries.newest_step(ended.log, with_bookkeeping=False)) or "")[:1]
         if status in _BY_STATUS:
-            return _BY_STATUS[status]
+            return _Stop(_BY_STATUS[status], error_step)
         if ended.has_expired:
-            return StopReason.LEASE_EXPIRED
-        return StopReason.RUN_UNFINISHED if name.startswith(_STEPS_OF_RUNS) else None
+            return _Stop(StopReason.LEASE_EXPIRED, error_step)
+        return _Stop(StopReason.RUN_UNFINISHED, error_step) if name.startswith(_STEPS_OF_RUNS) else None
 
-    def _place(self, name: str, reason: StopReason | None, *, has_log: bool) -> None:
+    def _place(self, name: str, stop: _Stop | None, *, has_log: bool) -> None:
         """Move an agent to the list of its activity, or remove it if nothing is left of it."""
         if name in self.questions:
-            activity, reason = Activity.WAITING, None
+            activity, stop = Activity.WAITING, None
         elif name in self.holders:
             is_paused = not self._pauses.isdisjoint(self._pause_prefixes[name])
-            activity, reason = (Activity.STOPPED, StopReason.PAUSED) if is_paused else (Activity.WORKING, None)
+            activity, stop = (Activity.STOPPED, _Stop(StopReason.PAUSED)) if is_paused else (Activity.WORKING, None)
         else:
-            activity = Activity.IDLE if reason is None else Activity.STOPPED
+            activity = Activity.IDLE if stop is None else Activity.STOPPED
         before = self._activities.pop(name, Activity.IDLE)
         self.stop_reasons.pop(name, None)
+        self._error_steps.pop(name, None)
         is_left = has_log or activity is not Activity.IDLE
         _remove(self.names[before], name)
         if not is_left or not self._has_room(len(self)):
@@ -221,8 +243,10 @@ class ActivityIndex:
         insort(self.names[activity], name)
         if activity is not Activity.IDLE:
             self._activities[name] = activity
-        if reason is not None:
-            self.stop_reasons[name] = reason
+        if stop is not None:
+            self.stop_reasons[name] = stop.reason
+            if stop.error_step:
+                self._error_steps[name] = stop.error_step
 
     def _has_room(self, items: int) -> bool:
         self.is_cut |= items >= limits.OVERVIEW_AGENTS

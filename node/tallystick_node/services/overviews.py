@@ -106,6 +106,7 @@ class Overviews:
                 holder=index.holders.get(name, ""),
                 questions=index.questions[name],
                 stop_reason=index.stop_reasons.get(name),
+                error=index.error(logs[name]) if name in logs else None,
             )
             for name in names
         ]

@@ -214,7 +214,7 @@ async def test_a_shell_shows_and_ends_leases(three: Cluster, tmp_path: Path) -> 
             assert shown.splitlines()[1].startswith("worker")
             assert shown.splitlines()[-1] == "1 working, 1 waiting, 0 idle, 0 stopped"
             _, shown = await shell("agent", "list", "--state", "waiting", "--json")
-            nothing = dict.fromkeys(("time", "holder", "stop_reason"))
+            nothing = dict.fromkeys(("time", "holder", "stop_reason", "error"))
             assert json.loads(shown) == {"agent": "asker", "state": "waiting", "seq": 0, "questions": 1, **nothing}
             assert (await shell("agent", "list", "--state", "idle", "--states"))[0] == 2
             code, shown = await shell("lease", "release", "worker", "--epoch", "2")

@@ -54,7 +54,7 @@ async def test_steps_that_never_ended_and_negative_values(tmp_path: Path) -> Non
         for name in ("pay-10", "pay-2", "pay-1"):
             await agent.steps.begin(name)
         shown = (await says(cluster, "agent", "steps", "ann", namespace="demo")).stdout
-        assert [line.split()[0] for line in shown.splitlines()[1:]] == ["pay-1", "pay-2", "pay-10"]
+        assert [line.split()[0] for line in shown.splitlines()[1:]] == ["pay-10", "pay-2", "pay-1"]
 
         end = ("agent", "end-step", "ann")
         assert (await says(cluster, *end, "pay-2", namespace="demo")).exit_code == ExitCode.USAGE

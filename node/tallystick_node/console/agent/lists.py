@@ -9,6 +9,7 @@ from functools import partial
 from typing import TypeAlias
 
 from tallystick import Checkpoint, LeaseChange, NotFound, StepStatus, TimelineStep
+from tallystick._model.step_names import is_error, readable_name, run_step_of
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.actions import settle_button
 from tallystick_node.console.agent import summaries
@@ -93,7 +94,9 @@ class StepList:
         attempt = f"attempt {step.attempt}" if step.attempt > 1 else ""
         begun = formats.clock(datetime.fromtimestamp(step.begun_unix_ms / 1000, UTC))
         note = " · ".join(filter(None, (begun, took, attempt)))
-        row = Row(summaries.step_label(step.name), note, step.ended_seq or step.begun_seq, self._outcomes[step])
+        row = Row(readable_name(step.name), note, step.ended_seq or step.begun_seq, self._outcomes[step])
+        if step.status is StepStatus.COMPLETED and is_error(step.name):
+            return replace(row, tag="ended the run", tone="bad")
         if step.status is not StepStatus.BEGUN:
             return replace(row, tag=str(step.status), tone="bad" if step.status is StepStatus.FAILED else "good")
         if not is_open:
@@ -101,6 +104,8 @@ class StepList:
         current = await self._visit.agent.steps.get(step.name)
         if is_running(current, head):
             return replace(row, tag="running")
+        if run_step_of(step.name) is not None:  # nobody needs to decide, and a made-up result would be used
+            return replace(row, tag="no result, a restart repeats it")
         settle = partial(settle_button, self._visit.view, self._visit.agent, current)
         return replace(row, tag="outcome unknown", tone="warn", extra=settle)
 

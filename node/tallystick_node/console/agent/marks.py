@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
 from tallystick import LeaseChange, StepStatus, Timeline, TimelineLease
+from tallystick._model.step_names import readable_name
 from tallystick_node.console.agent.log_reads import Head
-from tallystick_node.console.agent.summaries import step_label
 from tallystick_node.console.formats import clock, holder, line
 
 LANES: Final = ("Mutations", "Checkpoints", "Turns", "Steps", "Leases", "Branches")
@@ -87,7 +87,7 @@ def _turns(timeline: Timeline) -> Iterator[Mark]:
 def _steps(timeline: Timeline) -> Iterator[Mark]:
     waiting = [each for each in timeline.open_steps if timeline.first_seq <= each.begun_seq <= timeline.last_seq]
     for step in dict.fromkeys((*timeline.steps, *waiting)):
-        (words, colour), label = _STEP_LOOKS[step.status], line(step_label(step.name), _LABEL_CHARS)
+        (words, colour), label = _STEP_LOOKS[step.status], line(readable_name(step.name), _LABEL_CHARS)
         last = step.ended_seq or step.begun_seq
         yield Mark("Steps", step.begun_seq - 0.5, last + 0.5, last, colour, label, f"Step {label}: {words}")
 

@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from tallystick import JSON, DecidedMutation, Operation, OperationKind
+from tallystick._model.step_names import readable_name
 from tallystick_node.console.formats import brief, line
 
 _SHOWN_OPERATIONS: Final = 3
 _PREVIEW_CHARS: Final = 90
 _DECODED_BYTES: Final = 64 * 1024
-_RUN_CALL: Final = re.compile(r"run::[^:]+:[0-9]{8}:([^:]+):[^:]+:[0-9]+")
-_RUN_END: Final = re.compile(r"run::[^:]+:[0-9]{8}\.ended")
-
-
-def step_label(name: str) -> str:
-    """Return the name of a step without the digests that runs add."""
-    if call := _RUN_CALL.fullmatch(name):
-        return call[1]
-    return "end of the run" if _RUN_END.fullmatch(name) else name.removeprefix("once::")
 
 
 def kind_label(kind: str) -> str:
@@ -37,7 +28,7 @@ def summary(mutation: DecidedMutation) -> str:
     """Return one line such as `set /goal, append /tasks` or `Step pay-7 completed`."""
     subject, _, verb = mutation.kind.partition(".")
     if subject == "step" and verb:
-        return line(f"Step {step_label(str(member(mutation, 'step')))} {verb}")
+        return line(f"Step {readable_name(str(member(mutation, 'step')))} {verb}")
     if subject == "turn" and verb:
         note = member(mutation, "note")
         return line(f"Turn {verb}") + ("" if note is None else f": {brief(note, _PREVIEW_CHARS)}")

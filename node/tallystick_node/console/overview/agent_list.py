@@ -9,7 +9,7 @@ from typing import Final
 
 from tallystick import Activity, AgentSummary, Client, Reason, StopReason, Unavailable
 from tallystick_node.console import limits
-from tallystick_node.console.formats import ago, clock, count, holder
+from tallystick_node.console.formats import ago, clock, count, holder, line
 from tallystick_node.console.overview.first_items import first_items
 
 TONES: Final = {Activity.WAITING: "ts-warn", Activity.WORKING: "ts-good", Activity.STOPPED: "ts-bad", Activity.IDLE: ""}
@@ -75,7 +75,9 @@ async def _read_from_older_nodes(client: Client, prefix: str, after: str) -> Age
 def _detail(agent: AgentSummary) -> str:
     if agent.questions:
         return count(agent.questions, "question")
-    return _held_by(agent.holder) if agent.stop_reason is None else _STOP_REASONS[agent.stop_reason]
+    if agent.stop_reason is None:
+        return _held_by(agent.holder)
+    return _STOP_REASONS[agent.stop_reason] + (f": {line(agent.error)}" if agent.error else "")
 
 
 def _held_by(name: str) -> str:

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
+from tallystick._model.step_names import BOOKKEEPING
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.types import LogRecord
@@ -25,6 +26,7 @@ LONG_LOG: Final = "?"
 
 _SHORT_LOG_MUTATIONS: Final = 128
 _STEP: Final = "iif(status = 2 AND name GLOB 'run::*.ended', NULL, status || name)"
+_BOOKKEEPING: Final = f"run::{'?' * 16}:{'?' * 8}:{BOOKKEEPING}*"
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 
 # A lease outlives its agent, so one that ended before a log's first mutation says nothing about that log.
@@ -78,14 +80,14 @@ class ActivityQueries:
             for name, log, has_expired, step in self._sql.rows(query, values)
         }
 
-    def newest_step(self, log: int) -> Generator[None, None, str | None]:
-        """Return `EndedLease.newest_step` of a long log. Yields between batches."""
+    def newest_step(self, log: int, *, with_bookkeeping: bool = True) -> Generator[None, None, str | None]:
+        """Return `EndedLease.newest_step` of a log of any length. Yields between batches."""
         newest: tuple[int, str | None] = (0, None)
         for after, last in step_batches(self._sql, log):
             seq, step = self._sql.rows(
                 f"SELECT seq, {_STEP} FROM (SELECT max(begun_seq) AS seq, status, name FROM steps"  # noqa: S608
-                " WHERE log = ? AND name > ? AND name <= ?)",
-                (log, after, last),
+                " WHERE log = ? AND name > ? AND name <= ? AND (? OR name NOT GLOB ?))",
+                (log, after, last, with_bookkeeping, _BOOKKEEPING),
             )[0]
             if seq is not None and seq > newest[0]:
                 newest = seq, step
@@ -102,6 +104,11 @@ class ActivityQueries:
     def first_mutation(self, log: LogRecord) -> MutationEvent | None:
         """Return the first mutation of a log, or None if it was removed."""
         return own_mutation(self._sql, log, 1)
+
+    def step_end(self, log: LogRecord, name: str) -> MutationEvent | None:
+        """Return the mutation that completed a step, or None if there is none any more."""
+        row = self._sql.row("SELECT ended_seq FROM steps WHERE log = ? AND name = ? AND status = 2", (log.number, name))
+        return None if row is None else own_mutation(self._sql, log, row[0])
 
     def holding_names(self, namespace: str, after: str, limit: int) -> list[str]:
         """Return the first names after `after` for which a lease is held."""
