@@ -39,9 +39,10 @@ _STYLES = {StepStatus.BEGUN: "yellow", StepStatus.COMPLETED: "green", StepStatus
 @branch_option
 @connection_options
 def show_steps(connection: Connection, name: str, branch: str, status: str | None, limit: int) -> None:
-    """List an agent's newest steps in the order in which they ran, grouped by run. Shows each with its newest attempt.
+    """List an agent's steps, grouped by run.
 
-    With --json: JSON Lines, ordered by name.
+    Shows the newest steps in the order in which they ran, each with its newest attempt. With --json: JSON Lines,
+    ordered by name.
     """
     asyncio.run((_write if connection.as_json else _show)(connection, name, branch, status, limit))
 

@@ -302,7 +302,7 @@ async def test_agents_are_listed() -> None:
     assert "ann" in people.out
     (line,) = programs.lines()
     told = {"agent", "seq", "hash", "time", "checkpoint", "revision", "log_size_bytes", "first_seq", "lease"}
-    told |= {"state_version"}
+    told |= {"state_version", "error"}
     assert set(line) == told
     assert (line["agent"], line["seq"]) == ("ann", 2)
 
