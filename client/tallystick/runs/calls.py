@@ -18,6 +18,7 @@ from tallystick import _signatures
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
+from tallystick.leases.watchdog import renewed_for
 from tallystick.runs import pitfalls
 from tallystick.runs.names import check_label, function_name, once_name
 from tallystick.runs.retry import RetryPolicy
@@ -173,7 +174,7 @@ class StepCall:
         bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as limit:
-                with scope.entered(), self._watching_changes():
+                with renewed_for(timeout_s), scope.entered(), self._watching_changes():
                     result = self.step.function(*bound.args, **bound.kwargs)
                     return self._result(await result if inspect.isawaitable(result) else result)
         except TimeoutError:

@@ -23,8 +23,10 @@ STORE_S: Final = 5.0
 """How long a run tries to store its error before it raises it all the same."""
 
 
-async def store_error(agent: Agent, run: str, error: Exception) -> None:
+async def store_error(agent: Agent, run: str, error: BaseException) -> None:
     """Store the type and the redacted text of an error as the agent's newest step, if the nodes accept that in time."""
+    if not isinstance(error, Exception):  # the program was stopped from outside, and must not be held up
+        return
     if isinstance(error, Unavailable | Undecided):  # the caller should not wait for the nodes a second time
         return
     text = _text(error, agent)

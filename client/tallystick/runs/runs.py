@@ -21,6 +21,7 @@ from tallystick.runs import pitfalls
 from tallystick.runs.asking import AskingPeople
 from tallystick.runs.children import ChildCall
 from tallystick.runs.counts import Origins
+from tallystick.runs.last_error import store_error
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.names import (
     NOTE,
@@ -41,6 +42,7 @@ from tallystick.runs.question import Question, schema_of
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.start_order import in_turn
 from tallystick.runs.threads import watching_threads
 from tallystick.runs.values import argument_json
 
@@ -129,10 +131,12 @@ class Runs:
             except GiveUp as given_up:
                 if child is not None:
                     await child.ended(given_up.error)
+                await store_error(self._agent, name, given_up.error)
                 await run.end()
                 raise given_up.error from given_up.error.__cause__
             except BaseException as error:
                 await run.outcomes.scope_ended(scope, error)
+                await store_error(self._agent, name, error)
                 raise
             run.outcomes.goes_on(scope)
             if child is not None:
@@ -143,6 +147,7 @@ class Runs:
     async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
         """Wait for the turn of a run and for its lease."""
         async with AsyncExitStack() as stack:
+            await stack.enter_async_context(in_turn(self._agent))
             await stack.enter_async_context(self._one_at_a_time)
             if self._agent.epoch == NO_LEASE:
                 await stack.enter_async_context(lease)
