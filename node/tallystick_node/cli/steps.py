@@ -124,7 +124,8 @@ def _row(step: Step) -> list[Text]:
         came = f"change refused: {came}"
     status = cell(step.status, _STYLES[step.status])
     if step.status is StepStatus.COMPLETED and is_bookkeeping(step.name):
-        status = cell("noted", "dim")
+        about = step.result.get("step", "") if isinstance(step.result, dict) else ""
+        status, came = cell("noted", "dim"), str(about)
         if is_error(step.name):
             status, came = cell("raised", "red"), str(step.result)
     return [

@@ -7,7 +7,6 @@ import threading
 import time
 
 import tallystick
-from tallystick.leases.watchdog import renewed_for
 from tests.wait import until_sync
 
 TTL_S = 2.0
@@ -26,19 +25,17 @@ def test_the_lease_is_kept_while_a_step_blocks_but_not_beyond_its_time_limit(tmp
 
     @tallystick.step
     async def waits():
-        await asyncio.sleep(1)
+        await asyncio.gather(hangs(), asyncio.sleep(0.1))
 
-    @tallystick.step
+    @tallystick.step(timeout_s=0.1)
     async def hangs():
-        await asyncio.sleep(0.5)
-        with renewed_for(0.1):
-            until_sync(lambda: not is_held("lost"))
+        until_sync(lambda: not is_held("lost"))
 
     async def kept(agent):
         return await blocks(), agent.epoch
 
     async def lost(_agent):
-        await asyncio.gather(waits(), hangs())
+        await waits()  # it has no time limit, and must not keep the lease for the step that hangs
 
     async def main():
         async with tallystick.connect(store, timeout_s=60) as client:

@@ -72,6 +72,23 @@ def test_steps_are_listed_by_run_in_the_order_in_which_they_ran(capsys):
     run(scenario)
 
 
+def test_what_a_run_notes_is_shown_without_its_digests(capsys):
+    async def scenario(cluster, client):
+        with suppress(ConnectionError):
+            await client.agent("a").run(work, [-1])
+        await step_commands._show(Simulated(cluster, as_json=False), "a", "main", None, 100)
+        rows = [line.split() for line in capsys.readouterr().out.splitlines()[3:]]
+        assert [words[:2] for words in rows] == [
+            ["shown-draft", "failed"],
+            ["(failure)", "noted"],
+            ["(forgotten)", "noted"],
+            ["(error)", "raised"],
+        ]
+        assert rows[1][-1] == "shown-draft"
+
+    run(scenario)
+
+
 def test_the_error_that_ended_a_run_is_shown_until_the_agent_goes_on(capsys):
     async def without_steps(_agent):
         raise ExceptionGroup("several", [ValueError("x" * 5000)])
