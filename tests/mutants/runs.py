@@ -1,0 +1,43 @@
+"""The rules by which a continued run takes the same way. The generated programs of `tests/programs/` need each."""
+
+from __future__ import annotations
+
+from tallystick.runs.children import ChildCall
+from tallystick.runs.counts import Counts, Wanted
+from tallystick.runs.failures import Failures
+from tallystick.runs.names import ASK
+from tallystick.runs.notes import FAILURE, Notes
+from tallystick.runs.order import Order
+from tests.mutants.guard import Guard, replaced
+from tests.programs.histories import run_seed
+
+_SECOND_WAY = ("outcome", "arguments", "way", "repeat")
+_get = Notes.get
+
+
+def _run(seed: int) -> str | None:
+    failure = run_seed(seed)
+    return None if failure is None else failure.problem
+
+
+def _without_failures(*, of_questions: bool):
+    def get(notes, kind, key):
+        note = _get(notes, kind, key)
+        return None if note is not None and kind == FAILURE and (note.value["step"] == ASK) == of_questions else note
+
+    return replaced(Notes, "get", get)
+
+
+async def _nothing(*_):
+    pass
+
+
+GUARDS = (
+    Guard("run-failures", _without_failures(of_questions=False), _run, _SECOND_WAY, seeds=(36,)),
+    Guard("run-timeouts", _without_failures(of_questions=True), _run, _SECOND_WAY, seeds=(10,)),
+    Guard("run-forgetting", replaced(Failures, "forgotten_by", lambda *_: []), _run, ("recovery",), seeds=(36,)),
+    Guard("run-order", replaced(Order, "turn", _nothing), _run, _SECOND_WAY, seeds=(10,)),
+    Guard("run-counts", replaced(Counts, "_take", lambda *_: 1), _run, _SECOND_WAY, seeds=(6,)),
+    Guard("run-counts-after-done", replaced(Wanted, "fits", lambda *_: True), _run, _SECOND_WAY, seeds=(5,)),
+    Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY, seeds=(6,)),
+)

@@ -1,0 +1,33 @@
+"""`python -m tests.programs 0..2000`: checks the programs of these seeds, and shrinks the first that fails."""
+
+from __future__ import annotations
+
+import logging
+import sys
+
+import click
+
+from tests.programs.histories import USUAL, run_seed, shrink
+from tests.seeds.__main__ import parse_seeds
+
+_COSTLY_EVERY = 50
+
+
+@click.command()
+@click.argument("seeds", default="0..200")
+@click.option("--node", is_flag=True, help="Use a simulated node for all seeds, and not only for one in 50.")
+@click.option("--separately", is_flag=True, help="Give each kill its own history in all seeds, not only in one in 50.")
+def main(seeds: str, node: bool, separately: bool) -> None:
+    """Check the generated programs of SEEDS, given as FROM..TO."""
+    logging.disable(logging.CRITICAL)
+    for seed in parse_seeds(seeds):
+        has_node = node or seed % _COSTLY_EVERY == 0
+        histories = (*USUAL, "separately") if separately or seed % _COSTLY_EVERY == 1 else USUAL
+        if failure := run_seed(seed, histories, has_node=has_node):
+            click.echo(f"seed {seed}: {shrink(seed, failure, has_node=has_node)}")
+            sys.exit(1)
+    click.echo(f"the programs of the seeds {seeds} passed")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,207 @@
+"""The histories of one seed. Each starts the seed's program again and again, in a world of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
+from random import Random
+from unittest.mock import patch
+
+from tallystick import Client, StepStatus
+from tallystick.testing import SimCluster
+from tests.programs.execution import FAILURES, Place, caught, execute, outcome_of
+from tests.programs.memory_cluster import MemoryCluster
+from tests.programs.process import Body, Process
+from tests.programs.program import Block, generate, smaller, text
+from tests.programs.reference import Broken, check, check_so_far
+from tests.programs.world import TIMEOUT_S, World
+
+USUAL = ("late", "everywhere", "sometimes", "recovered")
+"""The histories of every seed, which are methods of `_Histories`. `separately` takes many times as long."""
+
+AGENT = "a"
+_STARTS_MOST = 500
+_PROCESS_S = 60.0
+_KILLED_SHARE = 0.1
+_LANDING_S = 0.01
+"""Time in which the writes that a killed process has sent arrive."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A broken promise, with the program and the history that show it."""
+
+    problem: str
+    program: Block
+    history: str
+    lines: tuple[str, ...]
+
+    @property
+    def kind(self) -> str:
+        return self.problem.partition(":")[0]
+
+    def __str__(self) -> str:
+        return f"{self.problem}\n\n{text(self.program)}\nhistory {self.history!r}:\n" + "\n".join(self.lines)
+
+
+def run_seed(
+    seed: int, histories: Sequence[str] = USUAL, program: Block | None = None, *, has_node: bool = False
+) -> Failure | None:
+    """Check the program of a seed, or another program in the worlds of that seed.
+
+    Args:
+        has_node: use a simulated node, and not the faster `MemoryCluster`.
+    """
+    checking = _Histories(seed, generate(seed) if program is None else program)
+    if not has_node:
+        return MemoryCluster(seed).run(lambda cluster: checking.run(cluster, histories))
+    with (
+        SimCluster(nodes=1, seed=seed, skip_idle=False, retention_every_s=1e6) as cluster,
+        # Both save time: a process takes over the lease of the killed one, and no call is recorded for a report.
+        patch("tallystick.agents.agent.holder_name", lambda *_: "program"),
+        patch.object(cluster.timeline, "add_client", lambda *_: None),
+    ):
+        return cluster.run(lambda _: checking.run(cluster, histories))
+
+
+def shrink(seed: int, failure: Failure, *, has_node: bool = False) -> Failure:
+    """Return the failure of the smallest program that was found to fail in the same way."""
+    while True:
+        programs = sorted(set(smaller(failure.program)), key=_size)
+        others = (run_seed(seed, [failure.history], each, has_node=has_node) for each in programs)
+        found = next((each for each in others if each is not None and each.kind == failure.kind), None)
+        if found is None:
+            return failure
+        failure = found
+
+
+def _size(program: Block) -> tuple[int, str]:
+    return text(program).count("#"), text(program)
+
+
+class _Histories:
+    def __init__(self, seed: int, program: Block) -> None:
+        self._seed = seed
+        self._program = program
+        self._numbers = itertools.count()
+
+    async def run(self, cluster: SimCluster, histories: Sequence[str]) -> Failure | None:
+        self._cluster = cluster
+        for name in histories:
+            try:
+                await getattr(self, name)()
+            except Broken as broken:
+                return Failure(str(broken), self._program, name, tuple(self._world.lines))
+        return None
+
+    async def late(self) -> None:
+        """Kill once, just before the run ends, so that the next process finds all calls as they interleaved."""
+        is_first = _only_at(0)
+        await self._continued(
+            "late", lambda point: f" {AGENT} " in point and point.endswith(".ended") and is_first(point)
+        )
+
+    async def everywhere(self) -> None:
+        """Kill each process at the first point at which none has been killed yet."""
+        points = set[str]()
+        await self._continued("everywhere", lambda point: point not in points and not points.add(point))
+
+    async def sometimes(self) -> None:
+        """Kill at random points, so that processes also get far between two kills."""
+        rng = Random(f"kills {self._seed}")
+        await self._continued("sometimes", lambda _: rng.random() < _KILLED_SHARE)
+
+    async def separately(self) -> None:
+        """Give each point a history of its own, with that one kill."""
+        for number in itertools.count():
+            if not await self._continued("separately", _only_at(number)):
+                return
+
+    async def _continued(self, name: str, dies_at: Callable[[str], bool]) -> int:
+        """Start the program until its run has ended, check the history, and return the number of kills."""
+        async with self._history(name) as client:
+            rng = Random(f"pauses {self._seed}")
+            for kills in range(_STARTS_MOST):
+                process, error = await self._start(
+                    lambda calls: caught(execute(self._program, calls, Place())), dies_at
+                )
+                if error is not None:
+                    raise Broken(f"error: the run raised {error!r}")
+                check_so_far(self._world)
+                if process.is_dead:
+                    await asyncio.sleep(2 * TIMEOUT_S if rng.random() < 0.1 else _LANDING_S)
+                if not process.is_dead or (process.has_returned and await _has_ended(client)):
+                    await check(self._program, self._world, await _states(client, self._world))
+                    return kills + process.is_dead
+            raise Broken("progress: the run never ends")
+
+    async def recovered(self) -> None:
+        """Let the run end with an error, repair the services, and check that it finishes.
+
+        A later start may still raise another failure that the run remembers, as that of a parallel call, but each once.
+        """
+        async with self._history("recovered"):
+            raised: set[str] = set()
+            while True:
+                _, error = await self._start(lambda calls: execute(self._program, calls, Place()), lambda _: False)
+                if error is None:
+                    break
+                outcome = f"{outcome_of(error)} {error}"
+                self._world.lines.append(f"RAISED {outcome}")
+                if not isinstance(error, FAILURES) or outcome in raised:
+                    raise Broken(f"recovery: the services work, but the run raised {error!r}")
+                raised.add(outcome)
+                self._world.works = True
+                await asyncio.sleep(2 * TIMEOUT_S)  # until the person has answered all questions
+            for site, effects in self._world.effects.items():
+                if effects[0].kind.startswith("once") and sum(not each.has_failed for each in effects) > 1:
+                    raise Broken(f"repeat: {site} happened twice")
+
+    async def _start(self, body: Body, dies_at: Callable[[str], bool]) -> tuple[Process, BaseException | None]:
+        process = Process(self._cluster, self._namespace, self._world, dies_at)
+        try:
+            async with asyncio.timeout(_PROCESS_S):
+                return process, await process.run(AGENT, body)
+        except TimeoutError:
+            process.is_dead = True
+            raise Broken("progress: the run hangs") from None
+
+    @asynccontextmanager
+    async def _history(self, name: str) -> AsyncIterator[Client]:
+        self._namespace, self._world = f"history-{next(self._numbers)}", World(f"{self._seed} {name}")
+        async with self._cluster.connect(self._namespace) as client:
+            person = asyncio.create_task(_answer_all(client, self._world))
+            try:
+                yield client
+            finally:
+                person.cancel()
+                await asyncio.wait([person])
+                if not person.cancelled():
+                    person.result()
+
+
+def _only_at(number: int) -> Callable[[str], bool]:
+    points = itertools.count()
+    return lambda _: next(points) == number
+
+
+async def _answer_all(client: Client, world: World) -> None:
+    async with asyncio.TaskGroup() as answering, aclosing(client.questions(follow=True)) as questions:
+        async for question in questions:
+            answering.create_task(world.answer(client, question))
+
+
+async def _has_ended(client: Client) -> bool:
+    """Return whether the run has ended, so that another start would begin a new one."""
+    if AGENT not in [info.name async for info in client.agents(prefix=AGENT)]:
+        return False
+    steps = [step async for step in client.agent(AGENT).steps.list()]
+    return any(step.name.endswith(".ended") and step.status is StepStatus.COMPLETED for step in steps)
+
+
+async def _states(client: Client, world: World) -> dict[str, list[str]]:
+    agents = {effects[0].agent for effects in world.effects.values() if effects[0].kind == "state"}
+    return {agent: (await client.agent(agent).get_state()).get("written", []) for agent in sorted(agents)}

@@ -1,0 +1,209 @@
+"""A stand-in for the nodes that answers the requests of runs from memory, on the event loop of the simulation.
+
+The client is the real one, apart from its connections. A seed takes a fraction of the time that it takes with a
+simulated node, which is what allows thousands of them. Some seeds of each search use the simulated node as well.
+"""
+# ruff: noqa: N802 - methods are named after the requests
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from unittest.mock import patch
+
+from tallystick import Client, Conflict, Consistency, MutationEvent, NotFound, Reason
+from tallystick._model import convert
+from tallystick._model.json import JSON, decode, encode
+from tallystick.outbox.apply_operations import apply_operation
+from tallystick.v1 import common_pb2, lease_pb2, state_pb2, step_pb2
+from tallystick_node.sim.client_environment import SimEnvironment
+from tallystick_node.sim.loop import SimLoop
+from tallystick_node.sim.network import CLIENTS, Network
+from tallystick_node.sim.trace import Trace
+
+_WRITE_S = 0.002
+_READ_S = 0.0005
+
+
+@dataclass(slots=True)
+class _Log:
+    state: JSON = field(default_factory=dict)
+    mutations: list[state_pb2.DecidedMutation] = field(default_factory=list)
+    steps: dict[str, step_pb2.StepInfo] = field(default_factory=dict)
+
+
+class MemoryCluster:
+    """Has the methods of `SimCluster` that histories use."""
+
+    def __init__(self, seed: int) -> None:
+        self.loop = SimLoop()
+        self._rng = Random(seed)
+        self._network = Network(self.loop, self._rng, Trace(lambda: self.loop.now_s))
+        self._namespaces: defaultdict[str, _Namespace] = defaultdict(_Namespace)
+
+    def run(self, scenario):
+        collects = gc.isenabled()
+        gc.disable()  # it would close the coroutines of killed processes
+        watching = patch.multiple("tallystick.runs.questions", watch=self._watch, current_revision=self._revision)
+        try:
+            with watching:
+                return self.loop.run_until_complete(self.loop.create_task(scenario(self)))
+        finally:
+            self.loop.end()
+            if collects:
+                gc.enable()
+
+    def connect(self, namespace: str, *, observe: bool = True) -> Client:
+        outside = SimEnvironment(self._network, CLIENTS, self._rng)
+        level = Consistency.LINEARIZABLE
+        client = Client(
+            ["a:1"], namespace=namespace, tls=None, consistency=level, timeout_s=20, actor="", outside=outside,
+            observe=observe,
+        )  # fmt: skip
+        client._calls.write = partial(self._answer, self._namespaces[namespace], _WRITE_S)
+        client._calls.read = partial(self._answer, self._namespaces[namespace], _READ_S)
+        return client
+
+    async def _answer(self, namespace, every_s, _method, request, **_options):
+        """Apply a request at once. Its answer arrives with others, as that of a batch does."""
+        try:
+            return getattr(namespace, type(request).__name__.removesuffix("Request"))(request)
+        finally:
+            now_s = self.loop.now_s
+            await asyncio.sleep((math.floor(now_s / every_s) + 1) * every_s - now_s)
+
+    async def _revision(self, _calls, namespace):
+        return convert.revision(self._namespaces[namespace].revision)
+
+    async def _watch(self, _calls, request, after, _timeout_s):
+        namespace, position = self._namespaces[request.namespace], after.position
+        while True:
+            while position == len(namespace.events):
+                await namespace.changed.wait()
+            agent, decided = namespace.events[position]
+            position += 1
+            if agent == request.agent if request.agent else agent.startswith(request.agent_prefix):
+                mutation = convert.decided_mutation(decided)
+                yield MutationEvent(agent, mutation, mutation.revision, "main")
+
+
+class _Namespace:
+    """Has a method for each request, named after it. Leases are always granted, since one process runs at a time."""
+
+    def __init__(self) -> None:
+        self.events: list[tuple[str, state_pb2.DecidedMutation]] = []
+        self.changed = asyncio.Event()
+        self._logs: dict[str, _Log] = {}
+
+    @property
+    def revision(self):
+        return common_pb2.Revision(position=len(self.events))
+
+    def _log(self, request) -> _Log:
+        if request.agent.agent not in self._logs:
+            raise NotFound("no such agent", reason=Reason.AGENT_NOT_FOUND)
+        return self._logs[request.agent.agent]
+
+    def _append(self, request, mutation) -> int:
+        log = self._logs.setdefault(request.agent.agent, _Log())
+        for operation in convert.mutation(mutation).operations if mutation.operations else ():
+            log.state = apply_operation(decode(encode(log.state)), operation)
+        revision = {"position": len(self.events) + 1}
+        log.mutations.append(
+            state_pb2.DecidedMutation(seq=len(log.mutations) + 1, mutation=mutation, revision=revision)
+        )
+        self.events.append((request.agent.agent, log.mutations[-1]))
+        self.changed.set()
+        self.changed.clear()
+        return len(log.mutations)
+
+    def AcquireLease(self, request):
+        return lease_pb2.AcquireLeaseResponse(lease={"epoch": 1, "ttl_ms": 10**9, "holder": request.holder})
+
+    def ReleaseLease(self, _request):
+        return lease_pb2.ReleaseLeaseResponse()
+
+    def DescribeLease(self, _request):
+        return lease_pb2.DescribeLeaseResponse()
+
+    def Append(self, request):
+        first = len(self._logs.get(request.agent.agent, _Log()).mutations) + 1
+        if request.HasField("expected_seq") and request.expected_seq != first - 1:
+            raise Conflict("the log ends elsewhere")
+        seqs = [self._append(request, mutation) for mutation in request.mutations]
+        return state_pb2.AppendResponse(first_seq=first, last_seq=seqs[-1], revision=self.revision)
+
+    def Read(self, request):
+        log = self._log(request)
+        return state_pb2.ReadResponse(
+            header={"revision": self.revision}, seq=len(log.mutations), state=encode(log.state)
+        )
+
+    def ListMutations(self, request):
+        return state_pb2.ListMutationsResponse(
+            mutations=self._log(request).mutations[request.after_seq :][: request.limit]
+        )
+
+    def ListAgents(self, request):
+        names = sorted(name for name in self._logs if name.startswith(request.prefix))
+        agents = [{"agent": {"agent": name}, "seq": len(self._logs[name].mutations)} for name in names]
+        return state_pb2.ListAgentsResponse(agents=agents)
+
+    def DeleteAgent(self, request):
+        self._log(request)
+        del self._logs[request.agent.agent]
+        return state_pb2.DeleteAgentResponse()
+
+    def BeginStep(self, request):
+        step = self._logs.get(request.agent.agent, _Log()).steps.get(request.name)
+        is_granted = step is None or (
+            step.status != step_pb2.STEP_STATUS_COMPLETED and step.attempt == request.retry_of
+        )
+        if is_granted:
+            seq = self._append(request, state_pb2.Mutation(kind="step.begun", cause=request.cause))
+            step = self._log(request).steps[request.name] = step_pb2.StepInfo(
+                name=request.name,
+                status=step_pb2.STEP_STATUS_BEGUN,
+                attempt=request.retry_of + 1,
+                effect_key=f"{request.agent.agent} {request.name}",
+                begun_seq=seq,
+            )
+        return step_pb2.BeginStepResponse(step=step, granted=is_granted, may_change_state=True)
+
+    def EndStep(self, request):
+        has_failed = request.HasField("error")
+        return self._end(request, (), request.error if has_failed else None)
+
+    def CompleteStep(self, request):
+        assert not request.refused_change
+        return self._end(request, request.operations, None)
+
+    def _end(self, request, operations, error):
+        step = self._log(request).steps[request.name]
+        assert (step.status, step.attempt) == (step_pb2.STEP_STATUS_BEGUN, request.attempt)
+        kind = "step.completed" if error is None else "step.failed"
+        step.ended_seq = self._append(
+            request, state_pb2.Mutation(kind=kind, operations=operations, cause=request.cause)
+        )
+        if error is None:
+            step.status, step.result = step_pb2.STEP_STATUS_COMPLETED, request.result
+        else:
+            step.status = step_pb2.STEP_STATUS_FAILED
+            step.error.CopyFrom(error)
+        return step_pb2.EndStepResponse(step=step)
+
+    def GetStep(self, request):
+        if request.name not in self._log(request).steps:
+            raise NotFound("no such step", reason=Reason.STEP_NOT_FOUND)
+        return step_pb2.GetStepResponse(step=self._log(request).steps[request.name])
+
+    def ListSteps(self, request):
+        steps = [step for name, step in sorted(self._log(request).steps.items()) if name > request.after]
+        if request.results_only:
+            steps = [step for step in steps if step.status == step_pb2.STEP_STATUS_COMPLETED]
+        return step_pb2.ListStepsResponse(steps=steps[: request.limit], more=len(steps) > request.limit)

@@ -1,0 +1,230 @@
+"""One process of a program: a real client in a simulated process, which can be killed at each point.
+
+A point is the moment before a write is sent to the nodes, or before a request is sent to a service. Nothing outside
+the process changes between two points. No callback of a killed process runs again, so neither does a `finally` block.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import tallystick
+from tallystick import Agent, Unavailable
+from tallystick._model.step_names import is_bookkeeping
+from tallystick.testing import SimCluster
+from tallystick_node.sim.loop import State
+from tests.programs.execution import FAILURES, Calls, ServiceError, outcome_of
+from tests.programs.world import TIMEOUT_S, World
+
+Body = Callable[[Calls], Awaitable[str]]
+
+_ANSWER = {"type": "string"}
+
+
+class Process:
+    """Calls `run` once.
+
+    Args:
+        dies_at: gets the name of each point, and returns whether the process is killed there.
+
+    Attributes:
+        has_returned: whether the function of the run has returned.
+    """
+
+    def __init__(self, cluster: SimCluster, namespace: str, world: World, dies_at: Callable[[str], bool]) -> None:
+        self.world = world
+        self.is_dead = False
+        self.has_returned = False
+        self._cluster = cluster
+        self._namespace = namespace
+        self._dies_at = dies_at
+        self._process = cluster.loop.begin_process("program")
+        self._ended: asyncio.Future[BaseException | None] = cluster.loop.create_future()
+
+    async def run(self, agent: str, body: Body) -> BaseException | None:
+        """Wait until the process has ended or was killed. Return the error of the run, if it raised one."""
+        self._task = self._cluster.loop.create_task(self._main(agent, body), context=self._process.context())
+        return await self._ended
+
+    async def _main(self, agent: str, body: Body) -> None:
+        async def whole(calls: Calls) -> str:
+            outcome = await body(calls)
+            self.has_returned = True
+            return outcome
+
+        self.client = self._cluster.connect(self._namespace, observe=False)
+        self._watch_writes(self.client._calls)
+        _CALL.set(_Call(self, agent, "", whole))
+        error = None
+        try:
+            async with self.client:
+                await self.client.agent(agent).run(_function, "")
+        except Exception as raised:  # noqa: BLE001 - the checks judge it
+            error = raised
+        if not self.is_dead:
+            self._ended.set_result(error)
+
+    def _watch_writes(self, calls: Any) -> None:
+        write = calls.write
+
+        async def watched(method: Any, request: Any, **options: Any) -> Any:
+            kind = type(request).__name__.removesuffix("Request")
+            if self.is_dead:  # the simulation is ending
+                raise Unavailable("the process is dead")
+            if "Lease" not in kind or (kind == "ReleaseLease" and self.has_returned):
+                name = getattr(request, "name", "")
+                if is_bookkeeping(name):  # each process gives its notes new numbers
+                    name = name.rpartition(":")[0]
+                await self.point(f"{kind} {request.agent.agent} {name}")
+            return await write(method, request, **options)
+
+        calls.write = watched
+
+    async def point(self, name: str) -> None:
+        """Go on, or never return."""
+        if self._dies_at(name):
+            self.world.lines.append(f"KILLED before {name}")
+            self.is_dead, self._process.state = True, State.GONE
+            self._ended.set_result(None)
+            await self._cluster.loop.create_future()
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """What the function of a step or run knows besides its arguments."""
+
+    process: Process
+    agent: str
+    site: str
+    body: Body | None = None
+    calls: Calls | None = None
+
+
+_CALL: ContextVar[_Call] = ContextVar("call")
+
+
+async def _function(agent: Agent, _argument: str) -> str:
+    call = _CALL.get()
+    return await call.body(_AgentCalls(call.process, agent))
+
+
+async def _request(kind: str, argument: str, key: str = "") -> str:
+    call = _CALL.get()
+    await call.process.point(f"effect {call.site}")
+    effect, takes_s = call.process.world.request(call.site, call.agent, kind, argument, key)
+    await asyncio.sleep(takes_s)
+    if effect.has_failed:
+        raise ServiceError(effect.outcome)
+    return effect.outcome
+
+
+@tallystick.step(name="generated-plain", attempts=1)
+async def _plain(argument):
+    return await _request("plain", argument)
+
+
+@tallystick.step(name="generated-retried", attempts=2)
+async def _retried(argument):
+    return await _request("retried", argument)
+
+
+@tallystick.step(name="generated-keyed", attempts=1)
+async def _keyed(argument, *, effect_key):
+    return await _request("keyed", argument, effect_key)
+
+
+async def _once(item, argument, *, effect_key):
+    return await _request("once", argument, effect_key)
+
+
+async def _once_unkeyed(item, argument):
+    await _request("once_unkeyed", argument)  # a person who says that it happened can't give a result
+
+
+@tallystick.step(name="generated-state", attempts=1)
+async def _state(argument, state):
+    written = state.setdefault("written", [])
+    written.append("unfinished")
+    written[-1] = await _request("state", argument)
+    return written[-1]
+
+
+@tallystick.step(name="generated-nested", attempts=1)
+async def _nested(_argument):
+    call = _CALL.get()
+    return await call.body(call.calls)
+
+
+_STEPS = {"plain": _plain, "retried": _retried, "keyed": _keyed, "state": _state}
+_ONCE = {"once": _once, "once_unkeyed": _once_unkeyed}
+
+
+@cache
+def _once_step(kind: str, loops: int) -> Any:
+    """Return a step that happens once. Nested loops have different ones, as for customers and for their orders."""
+    return tallystick.step(name=f"generated-{kind}-{loops}", once_per="item", attempts=1)(_ONCE[kind])
+
+
+@cache
+def _function_at(statement: str) -> Callable[[Awaitable[Any]], Awaitable[Any]]:
+    """Return a function that makes the calls of one statement, since a run notes where in the code a call is made."""
+
+    async def make(calling: Awaitable[Any]) -> Any:
+        return await calling
+
+    make.__code__ = make.__code__.replace(co_qualname=statement)
+    return make
+
+
+class _AgentCalls:
+    """The calls of a program in the run of an agent."""
+
+    def __init__(self, process: Process, agent: Agent) -> None:
+        self._process = process
+        self._world = process.world
+        self._agent = agent
+
+    @property
+    def is_dead(self) -> bool:
+        return self._process.is_dead
+
+    async def call(self, kind: str, site: str, argument: str) -> str | None:
+        if kind in _STEPS:
+            calling = _STEPS[kind](argument)
+        elif kind in _ONCE:
+            calling = _once_step(kind, site.count("."))(site, argument)
+        else:
+            timeout_s = TIMEOUT_S if kind == "ask_with_timeout" else None
+            calling = self._agent.ask(argument, response_schema=_ANSWER, timeout_s=timeout_s)
+        return await self._recorded(_Call(self._process, self._agent.name, site), argument, calling)
+
+    async def enter(self, kind: str, site: str, argument: str, body: Body) -> str:
+        if kind == "nested":
+            calling = _nested(argument)
+        else:
+            child = f"{self._agent.name}-child{argument.partition('/')[0]}"
+            calling = self._process.client.agent(child).run(_function, argument)
+        return await self._recorded(_Call(self._process, self._agent.name, site, body, self), argument, calling)
+
+    async def _recorded(self, call: _Call, argument: str, calling: Awaitable[Any]) -> Any:
+        self._world.calls[call.site].add(argument)
+        _CALL.set(call)
+        try:
+            result = await _function_at(call.site.partition(".")[0])(calling)
+        except FAILURES as error:
+            self._world.see(call.site, outcome_of(error))
+            raise
+        self._world.see(call.site, result or "")
+        return result
+
+    async def is_done(self, kind: str, site: str) -> bool:
+        return await _once_step(kind, site.count(".")).done(site)
+
+    def winner(self, site: str, first: str) -> str:
+        self._world.see(site, first)
+        return first

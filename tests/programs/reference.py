@@ -1,0 +1,117 @@
+"""Checks that a history is that of one uninterrupted execution.
+
+The reference executes the program once, without Tallystick. Each of its calls gets the last answer that the service
+gave at that site. It must make exactly the calls that the real processes made between them, with the same arguments
+and outcomes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping
+
+from tests.programs.execution import FAILURES, Calls, Place, ServiceError, caught, execute, outcome_of
+from tests.programs.program import Block
+from tests.programs.world import Effect, World
+
+
+class Broken(Exception):
+    """A promise was broken. The text begins with one word for the kind."""
+
+
+def check_so_far(world: World) -> None:
+    """Raise `Broken` if the processes of an unfinished run already contradict each other."""
+    for site, outcomes in world.seen.items():
+        if len(outcomes) > 1:
+            raise Broken(f"outcome: {site} had several: {sorted(outcomes)}")
+    for site, effects in world.effects.items():
+        _check_repeats(site, effects, world)
+
+
+async def check(program: Block, world: World, states: Mapping[str, list[str]]) -> None:
+    """Raise `Broken` unless the history of a finished run, and the states that it wrote, are right."""
+    keys = Counter(effects[0].key for effects in world.effects.values() if effects[0].key)
+    if max(keys.values(), default=1) > 1:
+        raise Broken("key: two sites have the same one")
+    reference = _Reference(world)
+    await caught(execute(program, reference, Place()))
+    if others := world.calls.keys() - reference.sites:
+        raise Broken(f"way: one execution would not have called {sorted(others)}")
+    for agent in states.keys() | reference.written.keys():
+        found, written = states.get(agent, []), reference.written[agent]
+        if sorted(found) != sorted(written) or found != [each for each in world.outcomes if each in written]:
+            raise Broken(f"state: {agent} has {found}, and its steps wrote {written}")
+
+
+def _check_repeats(site: str, effects: list[Effect], world: World) -> None:
+    if any(effect.is_repeat for effect in effects):
+        raise Broken(f"repeat: {site} ran again after the program had learned its outcome")
+    if len({effect.key for effect in effects}) > 1:
+        raise Broken(f"key: {site} had several")
+    if effects[0].kind == "once_unkeyed" and len(effects) > 1 + world.denials[site]:
+        raise Broken(f"repeat: {site} ran again, and no person said that it had not happened")
+
+
+class _Reference:
+    is_dead = False
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._used_answers: set[str] = set()
+        self.sites: set[str] = set()
+        self.written: defaultdict[str, list[str]] = defaultdict(list)
+
+    async def call(self, kind: str, site: str, argument: str) -> str | None:
+        return await self._compared(site, argument, self._call(kind, site, argument))
+
+    async def enter(self, _kind: str, site: str, argument: str, body: Callable[[Calls], Awaitable[str]]) -> str:
+        return await self._compared(site, argument, body(self))
+
+    async def is_done(self, _kind: str, _site: str) -> bool:
+        return False
+
+    def winner(self, site: str, _first: str) -> str:
+        return self._seen(site)
+
+    async def _compared(self, site: str, argument: str, calling: Awaitable[str]) -> str:
+        self.sites.add(site)
+        try:
+            outcome = await calling
+        except FAILURES as error:
+            self._compare(site, argument, outcome_of(error))
+            raise
+        self._compare(site, argument, outcome)
+        return outcome
+
+    def _compare(self, site: str, argument: str, outcome: str) -> None:
+        arguments = self._world.calls[site] | {effect.argument for effect in self._world.effects.get(site, ())}
+        if arguments != {argument}:
+            raise Broken(f"arguments: {site} got {sorted(arguments)}, and not only {argument!r}")
+        if self._world.seen.get(site, {outcome}) != {outcome}:
+            raise Broken(f"outcome: {site} gave {self._seen(site)!r}, and not {outcome!r}")
+
+    async def _call(self, kind: str, site: str, argument: str) -> str:
+        if kind.startswith("ask"):
+            return self._answer(site, argument)
+        if site not in self._world.effects:
+            raise Broken(f"outcome: {site} never ran, but one execution would have run it")
+        effect = self._world.effects[site][-1]
+        if effect.has_failed:
+            raise ServiceError(effect.outcome)
+        if kind == "state":
+            self.written[effect.agent].append(effect.outcome)
+        return "" if kind == "once_unkeyed" else effect.outcome
+
+    def _answer(self, site: str, question: str) -> str:
+        answer = self._seen(site)
+        if answer == "timeout":
+            raise TimeoutError
+        if self._world.answers.get(answer) != question or answer in self._used_answers:
+            raise Broken(f"outcome: {site} got {answer}, which was given to another question")
+        self._used_answers.add(answer)
+        return answer
+
+    def _seen(self, site: str) -> str:
+        if site not in self._world.seen:
+            raise Broken(f"way: {site} never ended, but one execution would have ended it")
+        return min(self._world.seen[site])

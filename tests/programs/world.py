@@ -1,0 +1,100 @@
+"""All that is outside a program: services that fail and never give the same answer twice, and a person."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from random import Random
+
+from tallystick import Client, NotFound, Question
+
+TIMEOUT_S = 0.2
+"""The time limit of questions that have one."""
+
+_FAILING_SHARE = 0.3
+_SAME_SHARE = 0.8
+"""The share of repeated requests that end as the last one did. Otherwise few failures would outlast their kills."""
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """One request to a service.
+
+    Attributes:
+        outcome: the answer, or the text of the failure.
+        is_repeat: the program had already learned the outcome of its site.
+    """
+
+    agent: str
+    kind: str
+    argument: str
+    key: str
+    outcome: str
+    has_failed: bool
+    is_repeat: bool
+
+
+class World:
+    """The services and the person of one history, with a record of what they and the program did.
+
+    Attributes:
+        works: whether services have stopped failing, and the person answers at once.
+        effects: by site.
+        calls: by site, the arguments with which the program has called it.
+        seen: by site, the outcomes that the program has learned.
+        outcomes: of all requests, in their order.
+        answers: the question of each answer.
+        denials: by site, how often the person said that a step did not happen.
+        lines: all of this in its order, for people.
+    """
+
+    def __init__(self, seed: str) -> None:
+        self._seed = seed
+        self.works = False
+        self.effects: defaultdict[str, list[Effect]] = defaultdict(list)
+        self.calls: defaultdict[str, set[str]] = defaultdict(set)
+        self.seen: defaultdict[str, set[str]] = defaultdict(set)
+        self.outcomes: list[str] = []
+        self.answers: dict[str, str] = {}
+        self.denials = Counter[str]()
+        self.lines: list[str] = []
+        self._asked = Counter[str]()
+
+    def request(self, site: str, agent: str, kind: str, argument: str, key: str) -> tuple[Effect, float]:
+        """Let a service handle a request. Return what it did, and how long its answer takes."""
+        earlier = self.effects[site]
+        rng = Random(f"{self._seed} {site} {len(earlier)}")
+        has_failed = earlier[-1].has_failed if earlier and rng.random() < _SAME_SHARE else rng.random() < _FAILING_SHARE
+        outcome, has_failed = f"{site}-{len(earlier)}", has_failed and not self.works
+        for known in earlier:
+            if key and known.key == key and not known.has_failed:
+                outcome, has_failed = known.outcome, False
+        earlier.append(Effect(agent, kind, argument, key, outcome, has_failed, is_repeat=site in self.seen))
+        self.outcomes.append(outcome)
+        self.lines.append(f"  effect {site} {kind}({argument}) {'fails' if has_failed else 'gives'} {outcome}")
+        return earlier[-1], rng.choice((0.0, 0.0, 0.001, 0.003, 0.02))
+
+    def see(self, site: str, outcome: str) -> None:
+        """Record what the program has learned."""
+        self.seen[site].add(outcome)
+        self.lines.append(f"  {site} -> {outcome}")
+
+    async def answer(self, client: Client, question: Question) -> None:
+        """Answer a question, perhaps only after its time limit. The person knows whether a step has happened."""
+        asked = str(question.value)
+        self._asked[asked] += 1
+        value: str | bool
+        if asked.startswith("Did "):
+            site = asked.split()[1].rpartition(":")[2]
+            value = any(not effect.has_failed for effect in self.effects.get(site, ()))
+            self.denials[site] += not value
+        else:
+            value = f"answer-{len(self.answers)}"
+            self.answers[value] = asked
+            is_late = Random(f"{self._seed} {asked} {self._asked[asked]}").random() < 0.5 and not self.works
+            await asyncio.sleep(1.5 * TIMEOUT_S if is_late else 0.01)
+        with suppress(NotFound):  # its run has ended
+            await client.answer(question.id, value, agent=question.agent)
+            self.lines.append(f"  person: {asked[:40]!r} {value}")

@@ -1,0 +1,72 @@
+"""Generated programs take one way, wherever they are killed. `make run-programs` checks many more."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from tests.mutants.runs import GUARDS
+from tests.programs.histories import USUAL, run_seed, shrink
+from tests.programs.program import Statement
+
+
+def passes(seed, histories=USUAL, program=None, *, has_node=False):
+    failure = run_seed(seed, histories, program, has_node=has_node)
+    assert failure is None, str(failure)
+
+
+def block(*statements, numbers=None):
+    """Return the program of these statements. Each is a kind, or a kind followed by its blocks."""
+    numbers = numbers or itertools.count(1)
+    parts = [(each,) if isinstance(each, str) else each for each in statements]
+    return tuple(
+        Statement(next(numbers), kind, tuple(block(*inner, numbers=numbers) for inner in blocks))
+        for kind, *blocks in parts
+    )
+
+
+@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(16, 100))])
+def test_a_generated_program(seed):
+    passes(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(100, 110))
+def test_a_generated_program_on_a_simulated_node(seed):
+    passes(seed, has_node=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: guard.name)
+def test_a_generated_program_fails_without_each_rule(guard):
+    with guard.removed():
+        assert any(guard.is_found(guard.run(seed)) for seed in (*guard.seeds, *range(100)))
+
+
+@pytest.mark.slow
+def test_a_program_that_fails_is_shrunk():
+    with GUARDS[0].removed():
+        failures = ((seed, run_seed(seed, program=block("state", "plain", "ask"))) for seed in range(20))
+        seed, failure = next(each for each in failures if each[1] is not None)
+        assert len(shrink(seed, failure).program) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outer", ["nested", "child"])
+def test_an_inner_failure_holds_until_the_outer_one_is_stored(outer):
+    for seed in range(8):
+        passes(seed, ["everywhere"], block((outer, ["plain", "plain"])))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["plain", "ask"])
+def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
+    for seed in range(4):
+        passes(seed, ["everywhere"], block(("done", [("done", [], ["once"]), call], ["once"])))
+
+
+@pytest.mark.slow
+def test_a_child_keeps_its_place_in_a_race():
+    for seed in range(30):
+        passes(seed, ["late", "sometimes"], block(("race", [("child", ["plain"])], ["ask"], ["keyed"])))
