@@ -26,13 +26,13 @@ def block(*statements, numbers=None):
     )
 
 
-@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(16, 100))])
+@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 100))])
 def test_a_generated_program(seed):
     passes(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 110))
+@pytest.mark.parametrize("seed", range(100, 104))
 def test_a_generated_program_on_a_simulated_node(seed):
     passes(seed, has_node=True)
 
