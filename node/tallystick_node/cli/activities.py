@@ -43,7 +43,7 @@ async def list_by_activity(connection: Connection, activity: Activity, prefix: s
 async def read_errors(client: tallystick.Client, prefix: str, after: str, last: str) -> dict[str, str]:
     """Return the errors that ended the runs of agents, for the names after `after` and at least up to `last`.
 
-    A node that is too old, or is still counting its agents, tells none or only some.
+    A node that is too old, or is still counting its agents, reports none or only some.
     """
     errors: dict[str, str] = {}
     with suppress(tallystick.Unavailable):

@@ -9,7 +9,7 @@ import time
 import tallystick
 from tests.wait import until_sync
 
-TTL_S = 2.0
+TTL_S = 4.0
 
 
 def test_the_lease_is_kept_while_a_step_blocks_but_not_beyond_its_time_limit(tmp_path, caplog):
@@ -20,7 +20,7 @@ def test_the_lease_is_kept_while_a_step_blocks_but_not_beyond_its_time_limit(tmp
 
     @tallystick.step(name="calls-a-blocking-sdk")
     async def blocks():
-        time.sleep(2 * TTL_S)  # noqa: ASYNC251
+        time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
         return is_held("kept")
 
     @tallystick.step

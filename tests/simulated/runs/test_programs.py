@@ -63,7 +63,7 @@ def test_an_inner_failure_holds_until_the_outer_one_is_stored(outer):
 @pytest.mark.parametrize("call", ["plain", "ask"])
 def test_a_call_after_an_inner_done_belongs_to_the_outer_item(call):
     for seed in range(4):
-        passes(seed, ["everywhere"], block(("done", [("done", [], ["once"]), call], ["once"])))
+        passes(seed, ["everywhere"], block(("done", [call, ("done", [], ["once"]), call], ["once"]), call))
 
 
 @pytest.mark.slow
