@@ -36,6 +36,7 @@ class ChildCall:
         self._parent: Final = scope.run
         self._function = function
         self._has_ended = False
+        self._is_holding = False
         self._types = Types(without_partial(function))
         caller = scope.caller(is_thread=caller_thread.get() is not None)
         self._call = Call(caller, CHILD + agent[1], digest_of([scope.inside, list(agent), identity]))
@@ -46,7 +47,9 @@ class ChildCall:
         if not self._call.is_kept:
             return None
         kept = cast("dict[str, Any]", self._call.result)
-        return kept["run"], self._types.convert("return", kept["result"])
+        result = self._types.convert("return", kept["result"])
+        await self._at_parent(self._hold())
+        return kept["run"], result
 
     @asynccontextmanager
     async def making(self) -> AsyncGenerator[None]:
@@ -57,13 +60,30 @@ class ChildCall:
         except BaseException as error:
             await self.ended(error)
             raise
-        await self.ended(None)
+        else:
+            await self.ended(None)
+        finally:
+            await self.returns()
 
     async def ended(self, error: BaseException | None) -> None:
         """Let the caller store the child's error, if it has one. Only the first call counts."""
         if not self._has_ended:
             self._has_ended = True
             await self._at_parent(self._parent.outcomes.ended(self._call, error))
+            await self._at_parent(self._hold())
+
+    async def returns(self) -> None:
+        """Let the calls return that completed after this one, which has waited for the child's run to end."""
+        if self._is_holding:
+            await self._at_parent(self._release())
+
+    async def _hold(self) -> None:
+        self._is_holding = True
+        self._call.caller.scope.order.hold()
+
+    async def _release(self) -> None:
+        self._is_holding = False
+        self._call.caller.scope.order.release()
 
     async def keep(self, run: str, result: object) -> None:
         """Store the child's result, if it can be restored as it is."""
@@ -74,6 +94,7 @@ class ChildCall:
             restored = self._types.validate("return", stored)
             if type(restored) is type(result) and restored == result:
                 await self._at_parent(self._parent.outcomes.keep(self._call, {"run": run, "result": stored}))
+                await self.ended(None)
                 return
         pitfalls.child_not_kept(function_name(self._function))
 

@@ -26,12 +26,14 @@ class Origin:
         site: the place of the call in the program; see `frames.site_of`.
         module: full name of the module of the step's function.
         run_module: the same for the run's function.
+        within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
     """
 
     made_for: str = ""
     site: str = ""
     module: str = ""
     run_module: str = ""
+    within: str = ""
 
     @property
     def cause(self) -> str:
@@ -43,6 +45,11 @@ class Origin:
         """Return the origin in a cause. Those that 0.2.0 wrote have none."""
         found = dict(word.partition("=")[::2] for word in cause.split())
         return cls(*(found.get(each.name, "") for each in fields(cls)))
+
+    def is_within_other(self, within: str) -> bool:
+        """Return whether this call was made in the block of another item of an outer `done()`."""
+        own, other = (dict(each.split(":") for each in text.split(",") if each) for text in (self.within, within))
+        return any(own.get(function, step) != step for function, step in other.items())
 
     def is_elsewhere(self, site: str) -> bool:
         """Return whether this call was surely made at another place. In a function that has changed, nobody knows."""
@@ -70,15 +77,20 @@ class Wanted:
     is_done: bool = False
     site: str = ""
     twins: frozenset[str] = frozenset()
+    within: str = ""
 
     def fits(self, origin: Origin) -> bool:
         """Return whether a count with this origin may be that of the call."""
         if origin.module in self.twins:
             return False
-        if not origin.made_for:
+        if origin.made_for != self.asked and origin.is_within_other(self.within):
+            return False
+        if not (origin.made_for or origin.within):
             return True
         if self.is_done:  # The code is past a block that it skipped, or it makes this call whatever `done()` says.
             return not origin.is_elsewhere(self.site)
+        if not origin.made_for:
+            return origin.within == self.within
         return origin.made_for == self.asked or (origin is _COMPACTED and not self.asked)
 
 
@@ -148,7 +160,8 @@ class Counts:
                 self._candidates[key] = iter(counts())
             return next((each for each in self._candidates[key] if self._is_free(digest, each) and fits(each)), 0)
 
-        kind = (digest, wanted.twins, bool(wanted.asked), wanted.is_done, wanted.site if wanted.is_done else "")
+        site = wanted.site if wanted.is_done else ""
+        kind = (digest, wanted.twins, bool(wanted.asked), wanted.is_done, site, wanted.within)
         count = first(
             (*kind, wanted.asked), lambda: origins.made_for(digest, wanted.asked), lambda at: wanted.fits(origin(at))
         ) or first(kind, lambda: itertools.count(1), lambda at: wanted.fits(origin(at)))

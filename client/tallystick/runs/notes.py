@@ -64,7 +64,7 @@ class Notes:
             if step.is_completed and (stored := await self._log.find(step.name)) is not None:
                 value = cast("dict[str, Any]", stored.result)
                 found.append(Note(step.name, _KINDS[label], key, value, seq=step.ended_seq, was_sent=True))
-        forgotten = {name for note in found if note.kind == _FORGOTTEN for name in note.value["names"]}
+        forgotten = {name for note in found if note.kind != OBJECT for name in note.value.get("names", ())}
         self._notes = {(note.kind, note.key): note for note in found if note.name not in forgotten}
         return found
 
@@ -89,15 +89,20 @@ class Notes:
 
     async def forget(self, notes: Iterable[Note]) -> None:
         """Withdraw notes, all in one entry."""
+        if names := self.drop(notes):
+            async with self._writing:
+                await self._write(self.add(_FORGOTTEN, digest_of(list(names)), {"names": names}))
+
+    def drop(self, notes: Iterable[Note]) -> list[str]:
+        """Stop using notes. Return the names that a later note must list under "names" to withdraw them."""
         names = []
         for note in notes:
-            self._notes.pop((note.kind, note.key), None)
+            if self._notes.get((note.kind, note.key)) is note:
+                del self._notes[note.kind, note.key]
             self._unwritten.pop(note, None)
             if note.was_sent:
                 names.append(note.name)
-        if names:
-            async with self._writing:
-                await self._write(self.add(_FORGOTTEN, digest_of(list(names)), {"names": names}))
+        return names
 
     async def _write(self, note: Note) -> None:
         if note in self._unwritten:

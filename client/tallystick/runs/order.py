@@ -25,6 +25,7 @@ class Order:
         self._numbers = itertools.count()
         self._looking: dict[int, None] = {}
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
+        self._holds = 0
         self._turns_left = 0
         self._is_turning = False
 
@@ -39,6 +40,15 @@ class Order:
             del self._looking[number]
             self._start()
 
+    def hold(self) -> None:
+        """Hold back all results until `release`, since the call whose turn it is can't return at once."""
+        self._holds += 1
+
+    def release(self) -> None:
+        """End one `hold`."""
+        self._holds -= 1
+        self._start()
+
     def now(self) -> int:
         """Return a mark for `after_kept`."""
         return next(self._numbers)
@@ -52,7 +62,7 @@ class Order:
 
     async def after_kept(self, began: int) -> None:
         """Let a call that was really made return after those that were waiting for kept results when it `began`."""
-        if self._waiting or next(iter(self._looking), math.inf) < began:
+        if self._waiting or self._holds or next(iter(self._looking), math.inf) < began:
             await self.turn(math.inf)
 
     def _start(self) -> None:
@@ -67,7 +77,7 @@ class Order:
             asyncio.get_running_loop().call_soon(self._turn)
             return
         self._is_turning = False
-        if not self._looking:
+        if not (self._looking or self._holds):
             _, _, released = heapq.heappop(self._waiting)
             if not released.done():
                 released.set_result(None)

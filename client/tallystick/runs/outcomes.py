@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -40,6 +40,8 @@ class Call:
         key: that of its notes. Each wait for one question has its own.
         found: its stored step, or None.
         began: its mark in the order of its scope.
+        to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
+            begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
     """
 
     caller: Caller
@@ -54,6 +56,7 @@ class Call:
     cause: str = ""
     found: Begun | None = None
     began: int = 0
+    to_forget: list[Note] = field(default_factory=list)
 
     @property
     def is_kept(self) -> bool:
@@ -130,6 +133,8 @@ class Outcomes:
             return
         if isinstance(error, Exception):
             value = self._about(call) | {"step": call.label, "error": stored_error(error)}
+            if names := self.notes.drop(call.to_forget):
+                value["names"] = list(names)
             self._raising(call, error, self.notes.add(FAILURE, call.key, value, self.cause))
             # These two usually end the execution, so they are stored only if the code goes on to another call.
             if not (is_poll or isinstance(error, TallystickError)):
@@ -151,7 +156,7 @@ class Outcomes:
     async def time_left_s(self, call: Call, timeout_s: float | None, now_ms: int) -> float | None:
         """Return what is left of a wait for an answer, which may have begun in an earlier execution."""
         wait = self.notes.get(WAIT, call.key)
-        if wait is None and (timeout_s or call.caller.made_for):
+        if wait is None and (timeout_s or call.caller.made_for or call.caller.within):
             wait = self.notes.add(WAIT, call.key, self._about(call) | {"since_unix_ms": now_ms}, self.cause)
         await self.notes.write()
         if wait is None or not timeout_s:
@@ -166,7 +171,7 @@ class Outcomes:
             pitfalls.call_was_cancelled(scope.cancelled)
             scope.cancelled = ""
 
-    async def scope_ended(self, scope: Scope, error: BaseException) -> None:
+    async def scope_ended(self, scope: Scope, error: BaseException, call: Call | None = None) -> None:
         """Forget the failures that are to be tried again, after an error has ended an execution or an attempt."""
         failures = scope.failures
         failures.has_ended = True
@@ -182,20 +187,25 @@ class Outcomes:
             )
         if cleanup := failures.cleanup_while_waiting(error):
             pitfalls.cleaned_up_while_waiting(cleanup)
+        notes = [note for failure in forgotten for note in failure.notes]
+        if call is not None:
+            call.to_forget[:] = notes
+            return
         with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
-            await self.notes.forget(note for failure in forgotten for note in failure.notes)
+            await self.notes.forget(notes)
 
     async def _counted(self, call: Call) -> Call:
         caller, scope = call.caller, call.caller.scope
         count = scope.open_questions.pop((call.digest, caller.made_for), 0)
         if not count and (scope.asked_done or call.twins):
-            wanted = Wanted(caller.asked, caller.is_done, caller.site, call.twins)
+            wanted = Wanted(caller.asked, caller.is_done, caller.site, call.twins, caller.within)
             count = await scope.counts.choose(call.digest, wanted, self.origins)
         count = count or scope.counts.next(call.digest)
         if caller.made_for:
             _check_asked_ahead(call, count)
-        origin = Origin(caller.made_for, caller.site if caller.made_for else "", call.module, self._module)
-        if scope.inside and caller.made_for:  # The next attempt at the outer step needs it.
+        site = caller.site if caller.made_for or caller.within else ""
+        origin = Origin(caller.made_for, site, call.module, self._module, caller.within)
+        if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
         name = call.name or call_name(self._run, call.label, call.digest, count)
@@ -207,7 +217,8 @@ class Outcomes:
         if is_waiting:
             scope.open_questions[call.digest, call.caller.made_for] = call.count
         mark_final(error)
-        scope.failures.add(error, [failure] if wait is None else [failure, wait], is_waiting=is_waiting)
+        notes = [failure, *call.to_forget, *([] if wait is None else [wait])]
+        scope.failures.add(error, notes, is_waiting=is_waiting)
 
     @staticmethod
     def _about(call: Call) -> dict[str, JSON]:

@@ -171,7 +171,7 @@ class Run:
         if running_loop() is self.loop:
             raise RuntimeError(f"{step.label}.done() would block the event loop: use `await asyncio.to_thread(...)`")
         is_done = bool(run_with_callbacks(self.loop, self.submit, lambda _: self.is_done(scope, step, values)))
-        scope.record_done(step.once_name(values), is_done=is_done)  # in the context of this thread too
+        scope.record_done(step.label, step.once_name(values), is_done=is_done)  # in the context of this thread too
         return is_done
 
     async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
@@ -181,7 +181,7 @@ class Run:
         with scope.order.looking():
             begun = await self._log.find(name)
         is_done = begun is not None and begun.is_completed
-        scope.record_done(name, is_done=is_done)
+        scope.record_done(step.label, name, is_done=is_done)
         return is_done
 
     async def ask(
@@ -331,7 +331,7 @@ class Run:
             try:
                 result = await invoke(inner, step_call, filled)
             except Exception as error:
-                await self.outcomes.scope_ended(inner, error)
+                await self.outcomes.scope_ended(inner, error, call)
                 raise
             self.outcomes.goes_on(inner)
             return result
@@ -349,6 +349,8 @@ class Run:
         # A running step may be waiting for this one, or for the state that it has locked.
         async with self._gate.step(may_join=bool(scope.inside) or has_state):
             self.check_running()
+            await self.outcomes.notes.forget(call.to_forget)
+            call.to_forget.clear()
             await self.outcomes.notes.write()
             return await self._log.step(
                 call.name,

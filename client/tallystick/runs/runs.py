@@ -110,7 +110,10 @@ class Runs:
         caller = CURRENT.get()
         child = None if caller is None or caller.run.has_ended else ChildCall(caller, self._key, function, identity)
         if child is not None and (kept := await child.recall()) is not None:
-            await self._end_if_open(kept[0], lease, submit)
+            try:
+                await self._end_if_open(kept[0], lease, submit)
+            finally:
+                await child.returns()
             yield Execution(None, kept[1])
             return
         async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
@@ -135,6 +138,8 @@ class Runs:
                 await run.end()
                 raise given_up.error from given_up.error.__cause__
             except BaseException as error:
+                if child is not None:  # First, or a kill in between would let the child try again.
+                    await child.ended(error)
                 await run.outcomes.scope_ended(scope, error)
                 await store_error(self._agent, name, error)
                 raise

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.counts import Counts
@@ -17,6 +18,15 @@ from tallystick.runs.order import Order
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
+
+_ANSWERS: Final = 5
+"""A task keeps the last answer of `done()` for at most this many functions."""
+
+
+class _Answer(NamedTuple):
+    label: str
+    step: str
+    is_done: bool
 
 
 class Scope:
@@ -47,17 +57,24 @@ class Scope:
         """Make this the scope of the code in the block."""
         return _entered(self)
 
-    def record_done(self, step: str, *, is_done: bool) -> None:
-        """Record an answer of `done()`, which holds for the calls of this task until its next one."""
+    def record_done(self, label: str, step: str, *, is_done: bool) -> None:
+        """Record an answer of `done()`, which holds for the calls of this task until its next one.
+
+        The earlier answers about other functions stay known, since this one may be asked inside their blocks.
+        """
         self.asked_done.add(digest_of(step))
-        _LAST_DONE.set((self, digest_of(step), is_done))
+        scope, answers = _LAST_DONE.get() or (None, ())
+        around = takewhile(lambda each: each.label != label, answers if scope is self else ())
+        _LAST_DONE.set((self, (*around, _Answer(label, digest_of(step), is_done))[-_ANSWERS:]))
 
     def caller(self, *, is_thread: bool) -> Caller:
         """Describe the code that is making a call. It must be called in that code's context."""
-        scope, step, is_done = _LAST_DONE.get() or (None, "", False)
+        scope, answers = _LAST_DONE.get() or (None, ())
         if scope is not self:
             return Caller(self, is_thread, sys.exception())
-        return Caller(self, is_thread, sys.exception(), step, is_done, site_of(calling_frame()))
+        *around, (_, step, is_done) = answers
+        within = ",".join(f"{digest_of(each.label)[:6]}:{each.step[:10]}" for each in around if not each.is_done)
+        return Caller(self, is_thread, sys.exception(), step, is_done, site_of(calling_frame()), within)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +83,7 @@ class Caller:
 
     Attributes:
         handling: the exception for which it is in an `except` or `finally` block, or None.
-        asked, is_done, site: as in `counts.Wanted`.
+        asked, is_done, site, within: as in `counts.Wanted`.
     """
 
     scope: Scope
@@ -75,6 +92,7 @@ class Caller:
     asked: str = ""
     is_done: bool = False
     site: str = ""
+    within: str = ""
 
     @property
     def made_for(self) -> str:
@@ -107,4 +125,4 @@ def _entered(scope: Scope | None) -> Iterator[None]:
 CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
 """The scope of the running code; None outside a run."""
 
-_LAST_DONE: Final[ContextVar[tuple[Scope, str, bool] | None]] = ContextVar("tallystick_done", default=None)
+_LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_Answer, ...]] | None]] = ContextVar("tallystick_done", default=None)

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.background import Background
 from tallystick._signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
@@ -185,7 +186,7 @@ async def _run_effect(steps: Steps, step: Step, call: _Call, rules: StepPolicy) 
         raise
     if refusal is not None:
         raise refusal
-    steps.completions += 1
+    steps.completions += not is_bookkeeping(step.name)  # a supervisor must not take a noted failure for progress
     return decode(text)
 
 
