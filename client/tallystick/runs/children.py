@@ -79,11 +79,11 @@ class ChildCall:
 
     async def _hold(self) -> None:
         self._is_holding = True
-        self._call.caller.scope.order.hold()
+        self._call.caller.scope.order.hold(self)
 
     async def _release(self) -> None:
         self._is_holding = False
-        self._call.caller.scope.order.release()
+        self._call.caller.scope.order.release(self)
 
     async def keep(self, run: str, result: object) -> None:
         """Store the child's result, if it can be restored as it is."""

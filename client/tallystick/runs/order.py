@@ -17,6 +17,9 @@ _TURNS: Final = 12
 """Turns of the event loop before each result. They let tasks that were just created make their calls, and let the last
 result reach whoever waits for it: each level of `gather`, `wait` or `wait_for` takes up to three."""
 
+_HOLD_S: Final = 5.0
+"""The longest hold. Its call may be waiting for a lease that one of the held calls has."""
+
 
 class Order:
     """The calls of one scope that wait to return."""
@@ -25,7 +28,7 @@ class Order:
         self._numbers = itertools.count()
         self._looking: dict[int, None] = {}
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
-        self._holds = 0
+        self._holds: dict[object, asyncio.TimerHandle] = {}
         self._turns_left = 0
         self._is_turning = False
 
@@ -40,14 +43,15 @@ class Order:
             del self._looking[number]
             self._start()
 
-    def hold(self) -> None:
+    def hold(self, holder: object) -> None:
         """Hold back all results until `release`, since the call whose turn it is can't return at once."""
-        self._holds += 1
+        self._holds[holder] = asyncio.get_running_loop().call_later(_HOLD_S, self.release, holder)
 
-    def release(self) -> None:
-        """End one `hold`."""
-        self._holds -= 1
-        self._start()
+    def release(self, holder: object) -> None:
+        """End a `hold`."""
+        if (timer := self._holds.pop(holder, None)) is not None:
+            timer.cancel()
+            self._start()
 
     def now(self) -> int:
         """Return a mark for `after_kept`."""

@@ -24,6 +24,7 @@ from tallystick_node.cli.causality import changed, compare
 from tallystick_node.cli.checkpoints import list_checkpoints, pin, unpin
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.conversation import print_conversation, readable, show_conversation
 from tallystick_node.cli.copy import copy
 from tallystick_node.cli.edit import edit_state
 from tallystick_node.cli.erase import erase
@@ -263,6 +264,7 @@ async def _delete(connection: Connection, name: str, *, yes: bool) -> None:
 @click.option("--at-seq", type=click.IntRange(0), help="Seq of a mutation: the state after it.")
 @click.option("--at-checkpoint", metavar="NAME", help="Name of a checkpoint: the state at it.")
 @click.option("--at-time", metavar="TIME", help='The state at this time: ISO 8601, UTC by default, or "10m ago".')
+@click.option("--raw", is_flag=True, help="Show a framework's thread or session as it is stored, not as messages.")
 @part_options
 @branch_option
 @connection_options
@@ -272,6 +274,7 @@ def show(
     at_seq: int | None,
     at_checkpoint: str | None,
     at_time: str | None,
+    raw: bool,
     paths: Sequence[str],
     last: int | None,
     branch: str,
@@ -280,7 +283,18 @@ def show(
     if sum(at is not None for at in (at_seq, at_checkpoint, at_time)) > 1:
         raise click.UsageError("use only one of --at-seq, --at-checkpoint and --at-time")
     time = None if at_time is None else parse_time(at_time)
-    asyncio.run(_show(connection, name, branch, at_seq, at_checkpoint, time, parts(paths, last)))
+    asyncio.run(
+        _show(
+            connection,
+            name,
+            branch,
+            at_seq,
+            at_checkpoint,
+            time,
+            parts(paths, last),
+            raw=raw or bool(paths) or last is not None,
+        )
+    )
 
 
 async def _show(
@@ -291,10 +305,13 @@ async def _show(
     checkpoint: str | None,
     time: datetime | None,
     wanted: Parts | None = None,
+    *,
+    raw: bool = False,
 ) -> None:
     async with connection.open() as client:
         handle = client.agent(name, branch=branch)
         snapshot = await handle.read(seq=seq, checkpoint=checkpoint, time=time, **(wanted or Parts()))
+        conversation = None if raw or connection.as_json else await readable(client, handle, snapshot)
     if connection.as_json:
         write_json({"agent": name, "branch": branch, **json_records.snapshot(snapshot)})
         return
@@ -305,11 +322,15 @@ async def _show(
         at += f", {clock(snapshot.time)}"
     out = console()
     out.print(Text(printable(f"{name}: {at}"), style="bold"), soft_wrap=True)
+    if conversation is not None:
+        print_conversation(conversation)
+        return
     out.print(JSONHighlighter()(Text(printable(indented_json(snapshot.state)))), soft_wrap=True)
 
 
 for _command in (
     show_states,
+    show_conversation,
     show_diff,
     compare,
     changed,

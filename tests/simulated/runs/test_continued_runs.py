@@ -533,6 +533,25 @@ def test_a_continued_caller_ends_the_run_of_its_child(world, monkeypatch):
     assert world.effects == ["work", "returned", "work"]
 
 
+def test_ending_one_child_does_not_wait_for_ever_for_another_of_that_agent(world, monkeypatch):
+    end = Run.end
+
+    async def killed_before_the_end(run):
+        world.kill()
+        await end(run)
+
+    async def child(agent, item):
+        await world.do(item)
+
+    async def parent(agent):
+        items = "a" if world.execution == 1 else "ab"
+        await asyncio.gather(*(world.client.agent("child").run(child, item) for item in items))
+
+    monkeypatch.setattr(Run, "end", killed_before_the_end)
+    assert world.play(parent) == ["Killed", "ok"]
+    assert world.effects == ["a", "b"]
+
+
 @pytest.mark.parametrize("gives_up", [False, True])
 def test_the_failure_of_a_child_is_remembered(world, gives_up):
     async def child(agent):
