@@ -40,7 +40,7 @@ class AskingPeople:
     async def ask(self, question: Question, timeout_s: float | None) -> JSON:
         """Return the answer to a question. The log has the command that answers it.
 
-        Nodes don't check answers. If a client has written one that does not fit, the question is asked anew.
+        Nodes don't check answers. If a client has written one that does not fit, the question is asked again.
         """
         loop = asyncio.get_running_loop()
         began_s = loop.time()
@@ -51,8 +51,8 @@ class AskingPeople:
             )
             await self._questions.withdraw(question.agent, question_id=question.id)
             waited_s = loop.time() - began_s
-            anew = replace(question, asked_unix_ms=question.asked_unix_ms + math.ceil(waited_s * 1000))
-            answer = await self._ask(anew, timeout_s and max(0.0, timeout_s - waited_s))
+            again = replace(question, asked_unix_ms=question.asked_unix_ms + math.ceil(waited_s * 1000))
+            answer = await self._ask(again, timeout_s and max(0.0, timeout_s - waited_s))
         return answer
 
     async def _ask(self, question: Question, timeout_s: float | None) -> JSON:

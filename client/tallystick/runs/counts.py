@@ -60,7 +60,7 @@ class Origin:
 
 
 _COMPACTED: Final = Origin(made_for="unknown")
-"""Retention has removed the cause. To make a call again is better than to take what was made for somebody else."""
+"""Retention has removed the cause. To make a call again is better than to take what was made for another item."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class Counts:
         origin = await origins.read(digest)
 
         def first(key: tuple[object, ...], counts: Callable[[], Iterable[int]], fits: Callable[[int], bool]) -> int:
-            """Each search goes on where the last one of its kind stopped, so a loop takes linear time."""
+            """Each search continues where the last one of its kind stopped, so a loop takes linear time."""
             if key not in self._candidates:
                 self._candidates[key] = iter(counts())
             return next((each for each in self._candidates[key] if self._is_free(digest, each) and fits(each)), 0)

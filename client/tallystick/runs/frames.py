@@ -1,4 +1,4 @@
-"""Tell the frames of the program from those of this package, in tracebacks and on the stack."""
+"""Separate the frames of the program from those of this package, in tracebacks and on the stack."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ class Call:
         digest: the same for equal calls.
         name: that of its stored step. It is set from the start only for a step that happens once in the agent's life.
         module, twins: the module of its function, and others that have a function of the same stored name.
-        count: tells it from equal calls.
+        count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
         found: its stored step, or None.
         began: its mark in the order of its scope.
@@ -101,7 +101,7 @@ class Outcomes:
         """Return a call with its count and its stored step. Raise its failure, if the run remembers one."""
         caller, scope = call.caller, call.caller.scope
         scope.failures.call_begins(call.label, caller.handling)
-        self.goes_on(scope)
+        self.continues(scope)
         with scope.order.looking():
             call = await self._counted(call)
             failure = self.notes.get(FAILURE, call.key)
@@ -164,8 +164,8 @@ class Outcomes:
         waited_s: float = max(0, now_ms - wait.value["since_unix_ms"]) / 1000
         return max(0.0, timeout_s - waited_s)
 
-    def goes_on(self, scope: Scope) -> None:
-        """Warn if the code goes on after one of its calls was cancelled, since a run does not remember that."""
+    def continues(self, scope: Scope) -> None:
+        """Warn if the code continues after one of its calls was cancelled, since a run does not remember that."""
         task = asyncio.current_task()
         if scope.cancelled and not (task is not None and task.cancelling()):
             pitfalls.call_was_cancelled(scope.cancelled)

@@ -35,9 +35,9 @@ def used_agent_outside_steps(place: str) -> None:
 
 
 def call_was_cancelled(label: str) -> None:
-    """The run's code has cancelled a call, and goes on."""
+    """The run's code has cancelled a call, and continues."""
     warn_once(
-        f"the call of {label} was cancelled and the run went on. A run does not remember that, so after a restart the "
+        f"the call of {label} was cancelled and the run continued. A run does not remember that, so after a restart the "
         "call is made again and may succeed. For a time limit, use timeout_s instead of asyncio.wait_for"
     )
 
@@ -70,7 +70,7 @@ def object_differs(what: str, fields: Iterable[str]) -> None:
     """A method gets what was stored for another object."""
     warn_once(
         f"{what} belongs to an object that differs in {', '.join(fields)}. Results are found by function and "
-        "arguments, and `self` does not count. Pass what tells the objects apart as an argument"
+        "arguments, and `self` does not count. Pass what distinguishes the objects as an argument"
     )
 
 

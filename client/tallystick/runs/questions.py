@@ -153,7 +153,7 @@ class Questions:
             listed = await self._open(agent, timeout_s)
             for question in listed:
                 yield question
-            known = {(question.key, question.asked_unix_ms) for question in listed}  # It may be asked anew.
+            known = {(question.key, question.asked_unix_ms) for question in listed}  # It may be asked again.
             request = state_pb2.WatchRequest(namespace=self._namespace, agent_prefix=prefix_of_questions(agent))
             with suppress(Compacted):  # the watch was behind: list them again
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:

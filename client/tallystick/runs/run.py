@@ -333,7 +333,7 @@ class Run:
             except Exception as error:
                 await self.outcomes.scope_ended(inner, error, call)
                 raise
-            self.outcomes.goes_on(inner)
+            self.outcomes.continues(inner)
             return result
 
         async def effect(effect_key: str) -> JSON:

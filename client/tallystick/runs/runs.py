@@ -143,7 +143,7 @@ class Runs:
                 await run.outcomes.scope_ended(scope, error)
                 await store_error(self._agent, name, error)
                 raise
-            run.outcomes.goes_on(scope)
+            run.outcomes.continues(scope)
             if child is not None:
                 await child.keep(name, execution.result)
             await run.end()

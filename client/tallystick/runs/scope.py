@@ -101,7 +101,7 @@ class Caller:
 
 
 def record_use(namespace: str, agent: str, branch: str) -> None:
-    """Tell a run if its own code, outside of steps, is reading or writing its agent."""
+    """Report to a run if its own code, outside of steps, is reading or writing its agent."""
     scope = CURRENT.get()
     if scope is not None and not scope.inside and scope.run.agent == (namespace, agent, branch):
         scope.run.used_outside_steps()
