@@ -358,7 +358,12 @@ class NodeParts:
                 recheck=self._log.recheck_newest,
             ),
             ContextServicer(
-                self._registry, self.contexts.merged, self.contexts.verifying, self.contexts.compacting, headers
+                self._registry,
+                self.contexts.merged,
+                self.contexts.verifying,
+                self.contexts.compacting,
+                self.contexts.upkeep,
+                headers,
             ),
             LeaseServicer(leases, headers),
             StepServicer(

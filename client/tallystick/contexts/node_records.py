@@ -187,6 +187,23 @@ class Compaction:
     size_after_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class NodeTrim:
+    """What a trim did on one node.
+
+    Attributes:
+        size_before_bytes, size_after_bytes: what the node stored for the document, with its history.
+        updates: number of updates that were dropped from the history.
+        error: why the node did not answer; empty if it did. Such a node may still have its history.
+    """
+
+    node_id: str
+    size_before_bytes: int
+    size_after_bytes: int
+    updates: int
+    error: str
+
+
 _fields: Final = Fields(info=convert.context_info, cursor=Cursor.of, revision=convert.revision)
 
 edit: Final = _fields(context_pb2.Edit, Edit)
@@ -202,6 +219,9 @@ measure: Final = _fields(
     updates="size.updates",
     writers="size.writers",
     tombstones="size.tombstones",
+)
+node_trim: Final = _fields(
+    context_pb2.NodeTrim, NodeTrim, size_before_bytes="bytes_before", size_after_bytes="bytes_after"
 )
 _node_digest: Final = _fields(context_pb2.NodeDigest, NodeDigest)
 verified: Final = _fields(

@@ -16,12 +16,14 @@ from tallystick.contexts.node_records import (
     Compaction,
     ContextMeasure,
     Edit,
+    NodeTrim,
     Overlap,
     RootContent,
     Version,
     blame_line,
     compaction,
     edit,
+    node_trim,
     overlap,
     version,
 )
@@ -246,8 +248,31 @@ class StoredContext:
         )
         return answer.changed, Cursor.of(answer.cursor)
 
+    async def trim(self, *, timeout_s: float | None = None) -> Sequence[NodeTrim]:
+        """Drop the document's stored history on every node, and return what that did on each.
+
+        The content keeps its ids, so edits go on meanwhile, and an edit that arrives late merges as any other does.
+        Earlier states, authors and overlaps are gone afterwards; named versions stay. A node that does not answer has
+        an `error` in the result: trim again when it is back.
+
+        Raises:
+            Unavailable: `BEHIND`: not all nodes are upgraded.
+
+        Example:
+            for node in await client.stored_context("plan").trim():
+                print(node.node_id, node.error or node.size_after_bytes)
+        """
+        request = context_pb2.TrimContextRequest(context=self._ref)
+        answer = await self._calls.read(
+            lambda node: node.contexts.TrimContext, request, consistency=Consistency.LOCAL, timeout_s=timeout_s
+        )
+        return [node_trim(message) for message in answer.nodes]
+
     async def compact(self, *, timeout_s: float | None = None) -> Compaction:
-        """Rebuild the document without its edit history, as a new generation (`epoch`). Edits wait until it is done.
+        """Rebuild the document as a new generation (`epoch`), without its history, deleted keys and writer ids.
+
+        Edits wait until it is done. An edit that was made before and arrives afterwards may be handed back to its
+        author, so prefer `trim` unless a quota is reached or deleted keys must go.
 
         Raises:
             QuotaExceeded: the content is too large for the replicated log.

@@ -119,6 +119,11 @@ class ContextServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_context__pb2.CompactContextRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_context__pb2.CompactContextResponse.FromString,
                 _registered_method=True)
+        self.TrimContext = channel.unary_unary(
+                '/tallystick.v1.ContextService/TrimContext',
+                request_serializer=tallystick_dot_v1_dot_context__pb2.TrimContextRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_context__pb2.TrimContextResponse.FromString,
+                _registered_method=True)
 
 
 class ContextServiceServicer(object):
@@ -236,6 +241,13 @@ class ContextServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def TrimContext(self, request, context):
+        """Drops the stored history of the document on every member. The content, its ids and its generation stay.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ContextServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -318,6 +330,11 @@ def add_ContextServiceServicer_to_server(servicer, server):
                     servicer.CompactContext,
                     request_deserializer=tallystick_dot_v1_dot_context__pb2.CompactContextRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_context__pb2.CompactContextResponse.SerializeToString,
+            ),
+            'TrimContext': grpc.unary_unary_rpc_method_handler(
+                    servicer.TrimContext,
+                    request_deserializer=tallystick_dot_v1_dot_context__pb2.TrimContextRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_context__pb2.TrimContextResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -757,6 +774,33 @@ class ContextService(object):
             '/tallystick.v1.ContextService/CompactContext',
             tallystick_dot_v1_dot_context__pb2.CompactContextRequest.SerializeToString,
             tallystick_dot_v1_dot_context__pb2.CompactContextResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TrimContext(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.ContextService/TrimContext',
+            tallystick_dot_v1_dot_context__pb2.TrimContextRequest.SerializeToString,
+            tallystick_dot_v1_dot_context__pb2.TrimContextResponse.FromString,
             options,
             channel_credentials,
             insecure,

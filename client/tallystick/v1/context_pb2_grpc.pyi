@@ -65,6 +65,8 @@ class ContextServiceStub:
     """Checks by digest whether all voters have identical documents."""
     CompactContext: _grpc.UnaryUnaryMultiCallable[_context_pb2.CompactContextRequest, _context_pb2.CompactContextResponse]
     """Rebuilds the document without its history, as a new generation."""
+    TrimContext: _grpc.UnaryUnaryMultiCallable[_context_pb2.TrimContextRequest, _context_pb2.TrimContextResponse]
+    """Drops the stored history of the document on every member. The content, its ids and its generation stay."""
 
 @_typing.type_check_only
 class ContextServiceAsyncStub(ContextServiceStub):
@@ -103,6 +105,8 @@ class ContextServiceAsyncStub(ContextServiceStub):
     """Checks by digest whether all voters have identical documents."""
     CompactContext: _aio.UnaryUnaryMultiCallable[_context_pb2.CompactContextRequest, _context_pb2.CompactContextResponse]  # type: ignore[assignment]
     """Rebuilds the document without its history, as a new generation."""
+    TrimContext: _aio.UnaryUnaryMultiCallable[_context_pb2.TrimContextRequest, _context_pb2.TrimContextResponse]  # type: ignore[assignment]
+    """Drops the stored history of the document on every member. The content, its ids and its generation stay."""
 
 class ContextServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shared contexts: CRDT documents that several agents edit. Creating, deleting and compacting a context are committed
@@ -234,5 +238,13 @@ class ContextServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_context_pb2.CompactContextResponse, _abc.Awaitable[_context_pb2.CompactContextResponse]]:
         """Rebuilds the document without its history, as a new generation."""
+
+    @_abc_1.abstractmethod
+    def TrimContext(
+        self,
+        request: _context_pb2.TrimContextRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_context_pb2.TrimContextResponse, _abc.Awaitable[_context_pb2.TrimContextResponse]]:
+        """Drops the stored history of the document on every member. The content, its ids and its generation stay."""
 
 def add_ContextServiceServicer_to_server(servicer: ContextServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,7 +1,7 @@
 """Implements `tallystick.v1.ContextService` for shared contexts.
 
-It has three parts: records of contexts in the replicated log, their CRDT documents, and maintenance that involves all
-voters.
+It has four parts: records of contexts in the replicated log, their CRDT documents, maintenance that involves all
+voters, and upkeep of what each member stores by itself.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tallystick_node.api.headers import Headers, read_options
 from tallystick_node.contexts.services.documents import Caller, DocumentService
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
 from tallystick_node.contexts.services.registry import ContextRegistry
+from tallystick_node.contexts.services.upkeep import ContextUpkeep
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.core.names import check_name
 
@@ -197,6 +198,23 @@ class ContextAdminMethods:
         )
 
 
+class ContextUpkeepMethods:
+    """Methods for what each member stores for a document by itself."""
+
+    def __init__(self, merged: DocumentService, upkeep: ContextUpkeep, headers: Headers) -> None:
+        self._merged = merged
+        self._upkeep = upkeep
+        self._headers = headers
+
+    @calls.unary
+    async def TrimContext(  # noqa: N802
+        self, request: context_pb2.TrimContextRequest, context: Context
+    ) -> context_pb2.TrimContextResponse:
+        record = await self._merged.find(request.context, calls.timeout_s(context))
+        nodes = await self._upkeep.trim(record, calls.timeout_s(context))
+        return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
+
+
 class ContextRegistryMethods:
     """Methods that read and change records of contexts in the replicated log."""
 
@@ -269,7 +287,11 @@ class ContextRegistryMethods:
 
 
 class ContextServicer(
-    ContextAdminMethods, ContextDocumentMethods, ContextRegistryMethods, context_pb2_grpc.ContextServiceServicer
+    ContextAdminMethods,
+    ContextDocumentMethods,
+    ContextRegistryMethods,
+    ContextUpkeepMethods,
+    context_pb2_grpc.ContextServiceServicer,
 ):
     """Implements `tallystick.v1.ContextService`."""
 
@@ -279,8 +301,10 @@ class ContextServicer(
         merged: DocumentService,
         verifying: ReplicaVerification,
         compacting: EpochCompaction,
+        upkeep: ContextUpkeep,
         headers: Headers,
     ) -> None:
+        ContextUpkeepMethods.__init__(self, merged, upkeep, headers)
         ContextRegistryMethods.__init__(self, decided, headers)
         ContextDocumentMethods.__init__(self, decided, merged, headers)
         ContextAdminMethods.__init__(self, decided, verifying, compacting, headers)

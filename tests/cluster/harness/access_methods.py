@@ -202,7 +202,7 @@ CASES: list[Case] = [
     *_cases("CreateContext RestoreContext SaveVersion", DOC, _context("write")),
     *_cases("SaveVersion", {**DOC, **ONE}, _context("write"), named("write", "one"), variant="of a checkpoint"),
     *_cases("DeleteContext", DOC, _context("delete")),
-    *_cases("CompactContext", DOC, _context("manage")),
+    *_cases("CompactContext TrimContext", DOC, _context("manage")),
     *_cases("VerifyContexts", {}, everywhere("read"), variant="of all namespaces"),
     *_cases("Presence", PRESENCE, READS_PLAN),
     *_cases("Sync", [SYNC, {"resync": {}}], READS_PLAN),

@@ -23,67 +23,68 @@ _sym_db = _symbol_database.Default()
 
 
 from tallystick.peer.v1 import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__pb2
+from tallystick.peer.v1 import upkeep_pb2 as tallystick_dot_peer_dot_v1_dot_upkeep__pb2
 from tallystick.v1 import context_pb2 as tallystick_dot_v1_dot_context__pb2
 from tallystick.v1 import state_pb2 as tallystick_dot_v1_dot_state__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!tallystick/worker/v1/worker.proto\x12\x14tallystick.worker.v1\x1a\x1dtallystick/peer/v1/peer.proto\x1a\x1btallystick/v1/context.proto\x1a\x19tallystick/v1/state.proto\"\x9f\x07\n\x07Request\x12\n\n\x02id\x18\x01 \x01(\x04\x12,\n\x05merge\x18\x02 \x01(\x0b\x32\x1b.tallystick.worker.v1.MergeH\x00\x12*\n\x04\x64iff\x18\x03 \x01(\x0b\x32\x1a.tallystick.worker.v1.DiffH\x00\x12*\n\x04part\x18\x04 \x01(\x0b\x32\x1a.tallystick.worker.v1.PartH\x00\x12,\n\x05stage\x18\x05 \x01(\x0b\x32\x1b.tallystick.worker.v1.StageH\x00\x12\x32\n\x08\x64\x65scribe\x18\x06 \x01(\x0b\x32\x1e.tallystick.worker.v1.DescribeH\x00\x12.\n\x06ranges\x18\x07 \x01(\x0b\x32\x1c.tallystick.worker.v1.RangesH\x00\x12\x30\n\x07history\x18\x08 \x01(\x0b\x32\x1d.tallystick.worker.v1.HistoryH\x00\x12,\n\x05\x62lame\x18\t \x01(\x0b\x32\x1b.tallystick.worker.v1.BlameH\x00\x12\x32\n\x08overlaps\x18\n \x01(\x0b\x32\x1e.tallystick.worker.v1.OverlapsH\x00\x12\x30\n\x07restore\x18\x0b \x01(\x0b\x32\x1d.tallystick.worker.v1.RestoreH\x00\x12/\n\x07\x61s_json\x18\x0c \x01(\x0b\x32\x1c.tallystick.worker.v1.AsJsonH\x00\x12.\n\x06\x66orget\x18\r \x01(\x0b\x32\x1c.tallystick.worker.v1.ForgetH\x00\x12\x30\n\x07rebuild\x18\x0e \x01(\x0b\x32\x1d.tallystick.worker.v1.RebuildH\x00\x12\x37\n\x0bstart_epoch\x18\x0f \x01(\x0b\x32 .tallystick.worker.v1.StartEpochH\x00\x12=\n\x0elist_documents\x18\x10 \x01(\x0b\x32#.tallystick.worker.v1.ListDocumentsH\x00\x12.\n\x06squash\x18\x11 \x01(\x0b\x32\x1c.tallystick.worker.v1.SquashH\x00\x12*\n\x04stop\x18\x12 \x01(\x0b\x32\x1a.tallystick.worker.v1.StopH\x00\x12;\n\rcopy_database\x18\x13 \x01(\x0b\x32\".tallystick.worker.v1.CopyDatabaseH\x00\x42\x06\n\x04\x62ody\"\xa3\x04\n\x08Response\x12\n\n\x02id\x18\x01 \x01(\x04\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x14.tallystick.v1.Error\x12.\n\x06merged\x18\x03 \x01(\x0b\x32\x1c.tallystick.worker.v1.MergedH\x00\x12*\n\x04\x64\x61ta\x18\x04 \x01(\x0b\x32\x1a.tallystick.worker.v1.DataH\x00\x12\x34\n\tdescribed\x18\x05 \x01(\x0b\x32\x1f.tallystick.worker.v1.DescribedH\x00\x12:\n\x06ranges\x18\x06 \x01(\x0b\x32(.tallystick.peer.v1.CompareContextsReplyH\x00\x12\x31\n\x07history\x18\x07 \x01(\x0b\x32\x1e.tallystick.v1.HistoryResponseH\x00\x12-\n\x05\x62lame\x18\x08 \x01(\x0b\x32\x1c.tallystick.v1.BlameResponseH\x00\x12\x37\n\x08overlaps\x18\t \x01(\x0b\x32#.tallystick.v1.ListOverlapsResponseH\x00\x12*\n\x04\x64one\x18\n \x01(\x0b\x32\x1a.tallystick.worker.v1.DoneH\x00\x12\x37\n\tdocuments\x18\x0b \x01(\x0b\x32\".tallystick.worker.v1.DocumentListH\x00\x12\x10\n\x08is_early\x18\x0c \x01(\x08\x42\x06\n\x04\x62ody\"\xbd\x02\n\x05Merge\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12,\n\x06origin\x18\x02 \x01(\x0e\x32\x1c.tallystick.worker.v1.Origin\x12\x10\n\x06update\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06staged\x18\x04 \x01(\x04H\x00\x12!\n\x04\x65\x64it\x18\x05 \x01(\x0b\x32\x13.tallystick.v1.Edit\x12\"\n\x05\x65\x64its\x18\x06 \x03(\x0b\x32\x13.tallystick.v1.Edit\x12\x13\n\x0bweb_writers\x18\x07 \x03(\x04\x12\x0e\n\x06schema\x18\x08 \x01(\x0c\x12\x13\n\x0bnow_unix_ms\x18\t \x01(\x04\x12\x12\n\ncarry_over\x18\n \x01(\x08\x12\x1a\n\x12takes_subdocuments\x18\x0b \x01(\x08\x42\x06\n\x04\x66rom\"\xe1\x01\n\x06Merged\x12\x10\n\x08is_novel\x18\x01 \x01(\x08\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x14\n\x0cstate_vector\x18\x03 \x01(\x0c\x12\x0e\n\x06update\x18\x04 \x01(\x0c\x12\x1a\n\x12lacks_state_vector\x18\x05 \x01(\x0c\x12!\n\x04\x65\x64it\x18\x06 \x01(\x0b\x32\x13.tallystick.v1.Edit\x12\x13\n\x0bweb_writers\x18\x07 \x03(\x04\x12\x0b\n\x03log\x18\t \x01(\x0c\x12\x16\n\x0e\x64\x65letes_digest\x18\x08 \x01(\x0c\x12\x16\n\x0eis_preparation\x18\n \x01(\x08\"z\n\x04\x44iff\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0cstate_vector\x18\x02 \x01(\x0c\x12\x1d\n\x02\x61t\x18\x03 \x01(\x0b\x32\x11.tallystick.v1.At\x12\x12\n\nwith_edits\x18\x04 \x01(\x08\"\x83\x01\n\x04\x44\x61ta\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06handle\x18\x03 \x01(\x04\x12%\n\x06\x63ursor\x18\x04 \x01(\x0b\x32\x15.tallystick.v1.Cursor\x12\"\n\x05\x65\x64its\x18\x05 \x03(\x0b\x32\x13.tallystick.v1.Edit\"4\n\x04Part\x12\x0e\n\x06handle\x18\x01 \x01(\x04\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0c\n\x04\x64rop\x18\x03 \x01(\x08\"3\n\x05Stage\x12\x0e\n\x06handle\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0c\n\x04\x64rop\x18\x03 \x01(\x08\"5\n\x08\x44\x65scribe\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\"\x84\x01\n\tDescribed\x12(\n\x04size\x18\x01 \x01(\x0b\x32\x1a.tallystick.v1.ContextSize\x12%\n\x06\x63ursor\x18\x02 \x01(\x0b\x32\x15.tallystick.v1.Cursor\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x16\n\x0e\x63ontent_digest\x18\x04 \x01(\x0c\"E\n\x06Ranges\x12;\n\x07\x63ompare\x18\x01 \x01(\x0b\x32*.tallystick.peer.v1.CompareContextsRequest\"h\n\x07History\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0c\x61\x66ter_number\x18\x02 \x01(\x04\x12\r\n\x05limit\x18\x03 \x01(\r\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\"O\n\x05\x42lame\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0c\n\x04root\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\"Z\n\x08Overlaps\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0c\x61\x66ter_number\x18\x02 \x01(\x04\x12\r\n\x05limit\x18\x03 \x01(\r\"\xdc\x01\n\x07Restore\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x1f\n\x02\x61t\x18\x02 \x01(\x0b\x32\x11.tallystick.v1.AtH\x00\x12\x11\n\x07\x63ontent\x18\x03 \x01(\x0cH\x00\x12\x0e\n\x06writer\x18\x04 \x01(\x04\x12!\n\x04\x65\x64it\x18\x05 \x01(\x0b\x32\x13.tallystick.v1.Edit\x12\x13\n\x0bnow_unix_ms\x18\x06 \x01(\x04\x12\x0e\n\x06schema\x18\x07 \x01(\x0c\x12\x14\n\x0c\x64raws_writer\x18\x08 \x01(\x08\x42\x04\n\x02to\"c\n\x06\x41sJson\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x1d\n\x02\x61t\x18\x02 \x01(\x0b\x32\x11.tallystick.v1.At\x12\x0f\n\x07\x63ontent\x18\x03 \x01(\x0c\"\x16\n\x06\x46orget\x12\x0c\n\x04guid\x18\x01 \x01(\x0c\"J\n\x07Rebuild\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0cmay_renumber\x18\x02 \x01(\x08\"z\n\nStartEpoch\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0c\n\x04\x62\x61se\x18\x02 \x01(\x0c\x12\x13\n\x0bnow_unix_ms\x18\x03 \x01(\x04\x12\x0e\n\x06writer\x18\x04 \x01(\x04\x12\x0e\n\x06schema\x18\x05 \x01(\x0c\"2\n\rListDocuments\x12\x12\n\nafter_guid\x18\x01 \x01(\x0c\x12\r\n\x05limit\x18\x02 \x01(\r\"]\n\x0c\x44ocumentList\x12*\n\x03ids\x18\x01 \x03(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x11\n\tdocuments\x18\x02 \x01(\x04\x12\x0e\n\x06loaded\x18\x03 \x01(\x04\"\x16\n\x06Squash\x12\x0c\n\x04guid\x18\x01 \x01(\x0c\"\x06\n\x04Stop\"*\n\x0c\x43opyDatabase\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x0c\n\x04\x64rop\x18\x02 \x01(\x08\"S\n\x04\x44one\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12,\n\x06merged\x18\x03 \x01(\x0b\x32\x1c.tallystick.worker.v1.Merged*e\n\x06Origin\x12\x16\n\x12ORIGIN_UNSPECIFIED\x10\x00\x12\x11\n\rORIGIN_CLIENT\x10\x01\x12\x0e\n\nORIGIN_WEB\x10\x02\x12\x0f\n\x0bORIGIN_PEER\x10\x03\x12\x0f\n\x0bORIGIN_SEED\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!tallystick/worker/v1/worker.proto\x12\x14tallystick.worker.v1\x1a\x1dtallystick/peer/v1/peer.proto\x1a\x1ftallystick/peer/v1/upkeep.proto\x1a\x1btallystick/v1/context.proto\x1a\x19tallystick/v1/state.proto\"\xd4\x07\n\x07Request\x12\n\n\x02id\x18\x01 \x01(\x04\x12,\n\x05merge\x18\x02 \x01(\x0b\x32\x1b.tallystick.worker.v1.MergeH\x00\x12*\n\x04\x64iff\x18\x03 \x01(\x0b\x32\x1a.tallystick.worker.v1.DiffH\x00\x12*\n\x04part\x18\x04 \x01(\x0b\x32\x1a.tallystick.worker.v1.PartH\x00\x12,\n\x05stage\x18\x05 \x01(\x0b\x32\x1b.tallystick.worker.v1.StageH\x00\x12\x32\n\x08\x64\x65scribe\x18\x06 \x01(\x0b\x32\x1e.tallystick.worker.v1.DescribeH\x00\x12.\n\x06ranges\x18\x07 \x01(\x0b\x32\x1c.tallystick.worker.v1.RangesH\x00\x12\x30\n\x07history\x18\x08 \x01(\x0b\x32\x1d.tallystick.worker.v1.HistoryH\x00\x12,\n\x05\x62lame\x18\t \x01(\x0b\x32\x1b.tallystick.worker.v1.BlameH\x00\x12\x32\n\x08overlaps\x18\n \x01(\x0b\x32\x1e.tallystick.worker.v1.OverlapsH\x00\x12\x30\n\x07restore\x18\x0b \x01(\x0b\x32\x1d.tallystick.worker.v1.RestoreH\x00\x12/\n\x07\x61s_json\x18\x0c \x01(\x0b\x32\x1c.tallystick.worker.v1.AsJsonH\x00\x12.\n\x06\x66orget\x18\r \x01(\x0b\x32\x1c.tallystick.worker.v1.ForgetH\x00\x12\x30\n\x07rebuild\x18\x0e \x01(\x0b\x32\x1d.tallystick.worker.v1.RebuildH\x00\x12\x37\n\x0bstart_epoch\x18\x0f \x01(\x0b\x32 .tallystick.worker.v1.StartEpochH\x00\x12=\n\x0elist_documents\x18\x10 \x01(\x0b\x32#.tallystick.worker.v1.ListDocumentsH\x00\x12.\n\x06squash\x18\x11 \x01(\x0b\x32\x1c.tallystick.worker.v1.SquashH\x00\x12*\n\x04stop\x18\x12 \x01(\x0b\x32\x1a.tallystick.worker.v1.StopH\x00\x12;\n\rcopy_database\x18\x13 \x01(\x0b\x32\".tallystick.worker.v1.CopyDatabaseH\x00\x12\x33\n\x06upkeep\x18\x14 \x01(\x0b\x32!.tallystick.peer.v1.UpkeepRequestH\x00\x42\x06\n\x04\x62ody\"\xd6\x04\n\x08Response\x12\n\n\x02id\x18\x01 \x01(\x04\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x14.tallystick.v1.Error\x12.\n\x06merged\x18\x03 \x01(\x0b\x32\x1c.tallystick.worker.v1.MergedH\x00\x12*\n\x04\x64\x61ta\x18\x04 \x01(\x0b\x32\x1a.tallystick.worker.v1.DataH\x00\x12\x34\n\tdescribed\x18\x05 \x01(\x0b\x32\x1f.tallystick.worker.v1.DescribedH\x00\x12:\n\x06ranges\x18\x06 \x01(\x0b\x32(.tallystick.peer.v1.CompareContextsReplyH\x00\x12\x31\n\x07history\x18\x07 \x01(\x0b\x32\x1e.tallystick.v1.HistoryResponseH\x00\x12-\n\x05\x62lame\x18\x08 \x01(\x0b\x32\x1c.tallystick.v1.BlameResponseH\x00\x12\x37\n\x08overlaps\x18\t \x01(\x0b\x32#.tallystick.v1.ListOverlapsResponseH\x00\x12*\n\x04\x64one\x18\n \x01(\x0b\x32\x1a.tallystick.worker.v1.DoneH\x00\x12\x37\n\tdocuments\x18\x0b \x01(\x0b\x32\".tallystick.worker.v1.DocumentListH\x00\x12\x31\n\x06upkeep\x18\r \x01(\x0b\x32\x1f.tallystick.peer.v1.UpkeepReplyH\x00\x12\x10\n\x08is_early\x18\x0c \x01(\x08\x42\x06\n\x04\x62ody\"\xbd\x02\n\x05Merge\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12,\n\x06origin\x18\x02 \x01(\x0e\x32\x1c.tallystick.worker.v1.Origin\x12\x10\n\x06update\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06staged\x18\x04 \x01(\x04H\x00\x12!\n\x04\x65\x64it\x18\x05 \x01(\x0b\x32\x13.tallystick.v1.Edit\x12\"\n\x05\x65\x64its\x18\x06 \x03(\x0b\x32\x13.tallystick.v1.Edit\x12\x13\n\x0bweb_writers\x18\x07 \x03(\x04\x12\x0e\n\x06schema\x18\x08 \x01(\x0c\x12\x13\n\x0bnow_unix_ms\x18\t \x01(\x04\x12\x12\n\ncarry_over\x18\n \x01(\x08\x12\x1a\n\x12takes_subdocuments\x18\x0b \x01(\x08\x42\x06\n\x04\x66rom\"\xe1\x01\n\x06Merged\x12\x10\n\x08is_novel\x18\x01 \x01(\x08\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x14\n\x0cstate_vector\x18\x03 \x01(\x0c\x12\x0e\n\x06update\x18\x04 \x01(\x0c\x12\x1a\n\x12lacks_state_vector\x18\x05 \x01(\x0c\x12!\n\x04\x65\x64it\x18\x06 \x01(\x0b\x32\x13.tallystick.v1.Edit\x12\x13\n\x0bweb_writers\x18\x07 \x03(\x04\x12\x0b\n\x03log\x18\t \x01(\x0c\x12\x16\n\x0e\x64\x65letes_digest\x18\x08 \x01(\x0c\x12\x16\n\x0eis_preparation\x18\n \x01(\x08\"z\n\x04\x44iff\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0cstate_vector\x18\x02 \x01(\x0c\x12\x1d\n\x02\x61t\x18\x03 \x01(\x0b\x32\x11.tallystick.v1.At\x12\x12\n\nwith_edits\x18\x04 \x01(\x08\"\x83\x01\n\x04\x44\x61ta\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06handle\x18\x03 \x01(\x04\x12%\n\x06\x63ursor\x18\x04 \x01(\x0b\x32\x15.tallystick.v1.Cursor\x12\"\n\x05\x65\x64its\x18\x05 \x03(\x0b\x32\x13.tallystick.v1.Edit\"4\n\x04Part\x12\x0e\n\x06handle\x18\x01 \x01(\x04\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0c\n\x04\x64rop\x18\x03 \x01(\x08\"3\n\x05Stage\x12\x0e\n\x06handle\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0c\n\x04\x64rop\x18\x03 \x01(\x08\"5\n\x08\x44\x65scribe\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\"\x84\x01\n\tDescribed\x12(\n\x04size\x18\x01 \x01(\x0b\x32\x1a.tallystick.v1.ContextSize\x12%\n\x06\x63ursor\x18\x02 \x01(\x0b\x32\x15.tallystick.v1.Cursor\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x16\n\x0e\x63ontent_digest\x18\x04 \x01(\x0c\"E\n\x06Ranges\x12;\n\x07\x63ompare\x18\x01 \x01(\x0b\x32*.tallystick.peer.v1.CompareContextsRequest\"h\n\x07History\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0c\x61\x66ter_number\x18\x02 \x01(\x04\x12\r\n\x05limit\x18\x03 \x01(\r\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\"O\n\x05\x42lame\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0c\n\x04root\x18\x02 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\t\"Z\n\x08Overlaps\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0c\x61\x66ter_number\x18\x02 \x01(\x04\x12\r\n\x05limit\x18\x03 \x01(\r\"\xdc\x01\n\x07Restore\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x1f\n\x02\x61t\x18\x02 \x01(\x0b\x32\x11.tallystick.v1.AtH\x00\x12\x11\n\x07\x63ontent\x18\x03 \x01(\x0cH\x00\x12\x0e\n\x06writer\x18\x04 \x01(\x04\x12!\n\x04\x65\x64it\x18\x05 \x01(\x0b\x32\x13.tallystick.v1.Edit\x12\x13\n\x0bnow_unix_ms\x18\x06 \x01(\x04\x12\x0e\n\x06schema\x18\x07 \x01(\x0c\x12\x14\n\x0c\x64raws_writer\x18\x08 \x01(\x08\x42\x04\n\x02to\"c\n\x06\x41sJson\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x1d\n\x02\x61t\x18\x02 \x01(\x0b\x32\x11.tallystick.v1.At\x12\x0f\n\x07\x63ontent\x18\x03 \x01(\x0c\"\x16\n\x06\x46orget\x12\x0c\n\x04guid\x18\x01 \x01(\x0c\"J\n\x07Rebuild\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x14\n\x0cmay_renumber\x18\x02 \x01(\x08\"z\n\nStartEpoch\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0c\n\x04\x62\x61se\x18\x02 \x01(\x0c\x12\x13\n\x0bnow_unix_ms\x18\x03 \x01(\x04\x12\x0e\n\x06writer\x18\x04 \x01(\x04\x12\x0e\n\x06schema\x18\x05 \x01(\x0c\"2\n\rListDocuments\x12\x12\n\nafter_guid\x18\x01 \x01(\x0c\x12\r\n\x05limit\x18\x02 \x01(\r\"]\n\x0c\x44ocumentList\x12*\n\x03ids\x18\x01 \x03(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x11\n\tdocuments\x18\x02 \x01(\x04\x12\x0e\n\x06loaded\x18\x03 \x01(\x04\"\x16\n\x06Squash\x12\x0c\n\x04guid\x18\x01 \x01(\x0c\"\x06\n\x04Stop\"*\n\x0c\x43opyDatabase\x12\x0c\n\x04\x66ile\x18\x01 \x01(\t\x12\x0c\n\x04\x64rop\x18\x02 \x01(\x08\"S\n\x04\x44one\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12,\n\x06merged\x18\x03 \x01(\x0b\x32\x1c.tallystick.worker.v1.Merged*e\n\x06Origin\x12\x16\n\x12ORIGIN_UNSPECIFIED\x10\x00\x12\x11\n\rORIGIN_CLIENT\x10\x01\x12\x0e\n\nORIGIN_WEB\x10\x02\x12\x0f\n\x0bORIGIN_PEER\x10\x03\x12\x0f\n\x0bORIGIN_SEED\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.worker.v1.worker_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ORIGIN']._serialized_start=3935
-  _globals['_ORIGIN']._serialized_end=4036
-  _globals['_REQUEST']._serialized_start=147
-  _globals['_REQUEST']._serialized_end=1074
-  _globals['_RESPONSE']._serialized_start=1077
-  _globals['_RESPONSE']._serialized_end=1624
-  _globals['_MERGE']._serialized_start=1627
-  _globals['_MERGE']._serialized_end=1944
-  _globals['_MERGED']._serialized_start=1947
-  _globals['_MERGED']._serialized_end=2172
-  _globals['_DIFF']._serialized_start=2174
-  _globals['_DIFF']._serialized_end=2296
-  _globals['_DATA']._serialized_start=2299
-  _globals['_DATA']._serialized_end=2430
-  _globals['_PART']._serialized_start=2432
-  _globals['_PART']._serialized_end=2484
-  _globals['_STAGE']._serialized_start=2486
-  _globals['_STAGE']._serialized_end=2537
-  _globals['_DESCRIBE']._serialized_start=2539
-  _globals['_DESCRIBE']._serialized_end=2592
-  _globals['_DESCRIBED']._serialized_start=2595
-  _globals['_DESCRIBED']._serialized_end=2727
-  _globals['_RANGES']._serialized_start=2729
-  _globals['_RANGES']._serialized_end=2798
-  _globals['_HISTORY']._serialized_start=2800
-  _globals['_HISTORY']._serialized_end=2904
-  _globals['_BLAME']._serialized_start=2906
-  _globals['_BLAME']._serialized_end=2985
-  _globals['_OVERLAPS']._serialized_start=2987
-  _globals['_OVERLAPS']._serialized_end=3077
-  _globals['_RESTORE']._serialized_start=3080
-  _globals['_RESTORE']._serialized_end=3300
-  _globals['_ASJSON']._serialized_start=3302
-  _globals['_ASJSON']._serialized_end=3401
-  _globals['_FORGET']._serialized_start=3403
-  _globals['_FORGET']._serialized_end=3425
-  _globals['_REBUILD']._serialized_start=3427
-  _globals['_REBUILD']._serialized_end=3501
-  _globals['_STARTEPOCH']._serialized_start=3503
-  _globals['_STARTEPOCH']._serialized_end=3625
-  _globals['_LISTDOCUMENTS']._serialized_start=3627
-  _globals['_LISTDOCUMENTS']._serialized_end=3677
-  _globals['_DOCUMENTLIST']._serialized_start=3679
-  _globals['_DOCUMENTLIST']._serialized_end=3772
-  _globals['_SQUASH']._serialized_start=3774
-  _globals['_SQUASH']._serialized_end=3796
-  _globals['_STOP']._serialized_start=3798
-  _globals['_STOP']._serialized_end=3804
-  _globals['_COPYDATABASE']._serialized_start=3806
-  _globals['_COPYDATABASE']._serialized_end=3848
-  _globals['_DONE']._serialized_start=3850
-  _globals['_DONE']._serialized_end=3933
+  _globals['_ORIGIN']._serialized_start=4072
+  _globals['_ORIGIN']._serialized_end=4173
+  _globals['_REQUEST']._serialized_start=180
+  _globals['_REQUEST']._serialized_end=1160
+  _globals['_RESPONSE']._serialized_start=1163
+  _globals['_RESPONSE']._serialized_end=1761
+  _globals['_MERGE']._serialized_start=1764
+  _globals['_MERGE']._serialized_end=2081
+  _globals['_MERGED']._serialized_start=2084
+  _globals['_MERGED']._serialized_end=2309
+  _globals['_DIFF']._serialized_start=2311
+  _globals['_DIFF']._serialized_end=2433
+  _globals['_DATA']._serialized_start=2436
+  _globals['_DATA']._serialized_end=2567
+  _globals['_PART']._serialized_start=2569
+  _globals['_PART']._serialized_end=2621
+  _globals['_STAGE']._serialized_start=2623
+  _globals['_STAGE']._serialized_end=2674
+  _globals['_DESCRIBE']._serialized_start=2676
+  _globals['_DESCRIBE']._serialized_end=2729
+  _globals['_DESCRIBED']._serialized_start=2732
+  _globals['_DESCRIBED']._serialized_end=2864
+  _globals['_RANGES']._serialized_start=2866
+  _globals['_RANGES']._serialized_end=2935
+  _globals['_HISTORY']._serialized_start=2937
+  _globals['_HISTORY']._serialized_end=3041
+  _globals['_BLAME']._serialized_start=3043
+  _globals['_BLAME']._serialized_end=3122
+  _globals['_OVERLAPS']._serialized_start=3124
+  _globals['_OVERLAPS']._serialized_end=3214
+  _globals['_RESTORE']._serialized_start=3217
+  _globals['_RESTORE']._serialized_end=3437
+  _globals['_ASJSON']._serialized_start=3439
+  _globals['_ASJSON']._serialized_end=3538
+  _globals['_FORGET']._serialized_start=3540
+  _globals['_FORGET']._serialized_end=3562
+  _globals['_REBUILD']._serialized_start=3564
+  _globals['_REBUILD']._serialized_end=3638
+  _globals['_STARTEPOCH']._serialized_start=3640
+  _globals['_STARTEPOCH']._serialized_end=3762
+  _globals['_LISTDOCUMENTS']._serialized_start=3764
+  _globals['_LISTDOCUMENTS']._serialized_end=3814
+  _globals['_DOCUMENTLIST']._serialized_start=3816
+  _globals['_DOCUMENTLIST']._serialized_end=3909
+  _globals['_SQUASH']._serialized_start=3911
+  _globals['_SQUASH']._serialized_end=3933
+  _globals['_STOP']._serialized_start=3935
+  _globals['_STOP']._serialized_end=3941
+  _globals['_COPYDATABASE']._serialized_start=3943
+  _globals['_COPYDATABASE']._serialized_end=3985
+  _globals['_DONE']._serialized_start=3987
+  _globals['_DONE']._serialized_end=4070
 # @@protoc_insertion_point(module_scope)

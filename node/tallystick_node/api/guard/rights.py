@@ -277,6 +277,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
         ListVersions=_context(READ),
         VerifyContexts=_whole(READ),
         CompactContext=_context(MANAGE),
+        TrimContext=_context(MANAGE),
     ),
     **_rows(
         "PayloadService",

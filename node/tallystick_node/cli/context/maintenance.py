@@ -1,8 +1,9 @@
-"""`tallystick context verify | compact`."""
+"""`tallystick context verify | trim | compact`."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 import click
@@ -13,6 +14,7 @@ from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME, complete_context
 from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.json_records import fields
 from tallystick_node.cli.output import cell, console, size, table, write_json
 
 _DIGEST_CHARS: Final = 16
@@ -80,7 +82,10 @@ def _differing(found: Verified) -> CliError:
 @ACTOR
 @connection_options
 def compact(connection: Connection, name: str, actor: str) -> None:
-    """Discard a context's edit history to shrink it. Starts a new epoch; edits wait meanwhile, and none is lost."""
+    """Rebuild a context as a new epoch, without its history, deleted keys and writer ids.
+
+    Edits wait meanwhile, and late ones may be handed back to their authors. To free space, prefer `trim`.
+    """
     asyncio.run(_compact(connection, name, actor=actor))
 
 
@@ -94,4 +99,43 @@ async def _compact(connection: Connection, name: str, *, actor: str) -> None:
         click.echo(printable(f"{name} is now in epoch {done.info.epoch}: {before} before, {after} now"))
 
 
-COMMANDS: Final = (verify, compact)
+@click.command()
+@NAME
+@connection_options
+def trim(connection: Connection, name: str) -> None:
+    """Drop a context's stored history on every node, to free space.
+
+    Edits go on meanwhile, and late ones merge as usual. Named versions stay.
+    """
+    asyncio.run(_trim(connection, name))
+
+
+async def _trim(connection: Connection, name: str) -> None:
+    async with connection.open() as client:
+        nodes = await client.stored_context(name).trim()
+    if connection.as_json:
+        write_json({"name": name, "nodes": [fields(node) for node in nodes]})
+    else:
+        rows = [
+            [
+                cell(node.node_id),
+                *(
+                    cell("-" if node.error else value)
+                    for value in (node.updates, size(node.size_before_bytes), size(node.size_after_bytes))
+                ),
+                cell(node.error, style="red"),
+            ]
+            for node in nodes
+        ]
+        console().print(table(("node", "dropped updates", "before", "now", ""), rows))
+    _check_answered([node.node_id for node in nodes if node.error])
+
+
+def _check_answered(silent: Sequence[str]) -> None:
+    if silent:
+        raise CliError(
+            f"{', '.join(silent)} did not answer", ExitCode.UNAVAILABLE, "Run this again when all nodes are up."
+        )
+
+
+COMMANDS: Final = (verify, trim, compact)

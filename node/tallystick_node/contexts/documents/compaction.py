@@ -6,6 +6,7 @@ one: merging encoded updates needs quadratic time.
 
 from __future__ import annotations
 
+from tallystick.v1 import context_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import limits as own
 from tallystick_node.contexts.documents.crdt import CrdtError
@@ -66,6 +67,24 @@ class HistoryCompaction:
         self._library.mark_changed(loaded)
         self._merger.store_state(loaded)
         return True, False
+
+    def trim(self, guid: bytes) -> context_pb2.NodeTrim:
+        """Make the current state of a document its base, and drop all history. Raises as `compact_one`."""
+        loaded = self._library.find(guid)
+        if loaded is None:
+            return context_pb2.NodeTrim()
+        row = loaded.row
+        trimmed = context_pb2.NodeTrim(
+            bytes_before=row.log_bytes + self._rows.state_bytes(row.life), updates=row.number - row.base_number
+        )
+        if trimmed.updates:
+            self._library.mark_changed(loaded)
+            self._merger.store_state(loaded)
+            self._rows.remove_log_upto(row.life, row.number)
+            self._rows.drop_states(row.life, -1, row.number)
+            row.base_number, row.log_bytes = row.number, 0
+        trimmed.bytes_after = self._rows.state_bytes(row.life)
+        return trimmed
 
     def _excess(self, loaded: LoadedDocument, slack: int = 0) -> int:
         """Return how many updates to move; 0 while the limits are exceeded by less than 1/`slack`."""

@@ -16,7 +16,7 @@ from typing import Final
 import grpc
 
 from tallystick.errors import Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import peer_pb2
+from tallystick.peer.v1 import peer_pb2, upkeep_pb2
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import LocalEdit
@@ -28,6 +28,7 @@ from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink, LinkDependencies
 from tallystick_node.contexts.replication.receiver import ReceiverCounters, ReceiverDependencies
 from tallystick_node.contexts.replication.servicer import ContextServicer
+from tallystick_node.contexts.replication.upkeep_calls import ask_upkeep
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences
 from tallystick_node.peers.grpc_setup import PeerCredentials, open_channel
 from tallystick_node.peers.outgoing_tcp import TCPDialler
@@ -42,6 +43,7 @@ class _Peer:
         self.outbox = outbox
         self.link: ContextLink | None = None
         self.compare: Compare | None = None
+        self.channel: grpc.aio.Channel | None = None
         self.anti_entropy: AntiEntropy | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -78,7 +80,7 @@ class ContextExchange:
             on_lost=self.remove,
         )
         self.counters: Final[ReceiverCounters] = taking.counters
-        self._servicer = ContextServicer(around.local, peers, taking, self.compare_own)
+        self._servicer = ContextServicer(around.local, peers, taking, self.compare_own, self._own_upkeep)
 
     @property
     def connected(self) -> frozenset[str]:
@@ -149,7 +151,27 @@ class ContextExchange:
             raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
         return await peer.compare(request)
 
+    # Upkeep.
+
+    async def upkeep(self, node_id: str, request: upkeep_pb2.UpkeepRequest) -> upkeep_pb2.UpkeepReply:
+        """Send a request of upkeep to a member or this node, and return the reply. Raises as `compare`."""
+        local = self._dependencies.local
+        if node_id == local.node_id:
+            return await self._own_upkeep(request)
+        peer = self._peers.get(node_id)
+        if peer is None or peer.channel is None:
+            raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
+        return await ask_upkeep(local, node_id, peer.channel, request)
+
+    async def _own_upkeep(self, request: upkeep_pb2.UpkeepRequest) -> upkeep_pb2.UpkeepReply:
+        return (await self._dependencies.documents.ask(request.id.guid, worker_pb2.Request(upkeep=request))).upkeep
+
     # Members.
+
+    @property
+    def member_ids(self) -> list[str]:
+        """Ids of all members, including this node."""
+        return [self._dependencies.local.node_id, *self._peers]
 
     def update(self, members: Mapping[str, str]) -> None:
         """Replace the members, given by id and peer endpoint. This node's own entry is ignored."""
@@ -189,6 +211,7 @@ class ContextExchange:
         channel = open_channel(self._dependencies.host, peer_id, peer.endpoint, self._credentials)
         dialler = TCPDialler(peer_id, peer.endpoint, self._credentials, logs=False)  # the Raft link logs its failures
         peer.link = ContextLink(self._dependencies, peer_id, peer.outbox, dialler)
+        peer.channel = channel
         peer.compare = Comparer(self._dependencies.local, peer_id, channel)
         peer.anti_entropy = AntiEntropy(
             self.compare_own,
@@ -202,7 +225,7 @@ class ContextExchange:
                 group.create_task(peer.link.run(channel))
                 group.create_task(peer.anti_entropy.run())
         finally:
-            peer.compare = None
+            peer.compare = peer.channel = None
             await channel.close(None)
 
     def _ask(self, peer_id: str, document: ContextId) -> bool:

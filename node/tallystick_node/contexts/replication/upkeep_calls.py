@@ -1,0 +1,35 @@
+"""Client of `UpkeepService`, through which a node has another one look after its copy of a document."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import grpc
+
+from tallystick.errors import Reason, Unavailable
+from tallystick.peer.v1.upkeep_pb2 import UpkeepReply, UpkeepRequest
+from tallystick._rpc.cancellation import raise_if_cancelled
+from tallystick_node.peers.identity import LocalNode, to_metadata
+from tallystick_node.peers.refusals import describe
+
+UPKEEP_SERVICE: Final = "tallystick.peer.v1.UpkeepService"
+UPKEEP_METHOD: Final = "Upkeep"
+
+
+async def ask_upkeep(local: LocalNode, peer_id: str, channel: grpc.aio.Channel, request: UpkeepRequest) -> UpkeepReply:
+    """Send a request to a peer and return the reply. The caller sets a timeout.
+
+    Raises:
+        Unavailable: UNREACHABLE, the peer did not answer or refused.
+    """
+    method: grpc.aio.UnaryUnaryMultiCallable[UpkeepRequest, UpkeepReply] = channel.unary_unary(
+        f"/{UPKEEP_SERVICE}/{UPKEEP_METHOD}", UpkeepRequest.SerializeToString, UpkeepReply.FromString
+    )
+    call = method(request, metadata=to_metadata(local), wait_for_ready=False)
+    try:
+        return await call
+    except grpc.aio.AioRpcError as error:
+        raise_if_cancelled()
+        raise Unavailable(f"node {peer_id} did not answer: {describe(error)}", reason=Reason.UNREACHABLE) from error
+    finally:
+        call.cancel()

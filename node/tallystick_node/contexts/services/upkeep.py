@@ -1,0 +1,83 @@
+"""Looks after what each node stores for a document by itself, beside the content that all nodes share.
+
+Each member is asked on its own, learners too. No majority is needed, and a member that does not answer is named in the
+result. The content and its ids stay as they are, so edits go on meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from typing import Final, Protocol
+
+from tallystick.errors import Reason, TallystickError, Unavailable
+from tallystick.peer.v1.upkeep_pb2 import UpkeepReply, UpkeepRequest
+from tallystick.v1 import context_pb2
+from tallystick_node.contexts.ids import ContextId
+from tallystick_node.core.context_types import ContextRecord
+
+UPKEEP_VERSION: Final = 7
+"""Peer version from which nodes serve `UpkeepService`."""
+_ANSWER_SHARE: Final = 0.5
+"""Share of a call's time that members have to answer. The rest is left for naming those that did not."""
+
+
+class Members(Protocol):
+    """The members of the cluster, including this node."""
+
+    @property
+    def member_ids(self) -> Collection[str]:
+        """Ids of voters and learners."""
+        ...
+
+    async def upkeep(self, node_id: str, request: UpkeepRequest) -> UpkeepReply:
+        """Send a request to a member. Raises TallystickError if it does not answer."""
+        ...
+
+
+class ContextUpkeep:
+    """Trims documents on all members.
+
+    Args:
+        version: returns the newest peer version that every member reads.
+    """
+
+    def __init__(self, members: Members, version: Callable[[], int]) -> None:
+        self._members = members
+        self._version = version
+
+    async def trim(self, record: ContextRecord, timeout_s: float) -> list[context_pb2.NodeTrim]:
+        """Drop the history of a document on every member that answers; return the result of each.
+
+        Raises:
+            Unavailable: BEHIND, a member is not upgraded.
+        """
+        replies = await self._ask(record, dict.fromkeys(self._members.member_ids, UpkeepRequest(trim=True)), timeout_s)
+        nodes = []
+        for node_id, reply in replies.items():
+            node = context_pb2.NodeTrim(error=reply) if isinstance(reply, str) else reply.trimmed
+            node.node_id = node_id
+            nodes.append(node)
+        return nodes
+
+    async def _ask(
+        self, record: ContextRecord, tasks: dict[str, UpkeepRequest], timeout_s: float
+    ) -> dict[str, UpkeepReply | str]:
+        """Send each member its task; return the replies or error messages, in the order of the node ids."""
+        if self._version() < UPKEEP_VERSION:
+            message = f"this call needs the peer version 1.{UPKEEP_VERSION}: upgrade all nodes first"
+            raise Unavailable(message, reason=Reason.BEHIND)
+
+        async def ask(node_id: str) -> UpkeepReply | str:
+            request = UpkeepRequest(id=ContextId(record.guid, record.epoch).to_proto())
+            request.MergeFrom(tasks[node_id])
+            try:
+                async with asyncio.timeout(timeout_s * _ANSWER_SHARE):
+                    return await self._members.upkeep(node_id, request)
+            except TimeoutError:
+                return f"node {node_id} did not answer in time"
+            except TallystickError as error:
+                return error.message
+
+        node_ids = sorted(tasks)
+        return dict(zip(node_ids, await asyncio.gather(*map(ask, node_ids)), strict=True))
