@@ -74,6 +74,8 @@ from tallystick.contexts.node_records import (
     Compaction,
     ContextMeasure,
     Edit,
+    LateEdit,
+    LateEdits,
     NodeTrim,
     Overlap,
     RootContent,
@@ -541,7 +543,8 @@ class SyncClient:
         Args:
             name: check only this context; "": all of them.
             everywhere: check the contexts of all namespaces.
-            deep: compare the content, not only the stored digests.
+            deep: compare the content of every context. Otherwise that is done for the compacted ones and for 200
+                others, and the rest are compared by their stored digests.
         """
         return self._portal.run(
             self._inner.verify_contexts(name, everywhere=everywhere, deep=deep, timeout_s=timeout_s)
@@ -3611,13 +3614,22 @@ class SyncContext:
 
         Raises:
             Unavailable: this was not reached in time. The edits are kept, and sent later.
-            Refused: an edit was refused since the last flush; it is not part of the document.
+            Refused: edits were refused since the last flush. The error's attribute `refusals` has a `Refusal` for each.
         """
         return self._portal.run(self._inner.flush(ack=ack, timeout_s=timeout_s))
 
     def on_refused(self, callback: Callable[[Refusal], None]) -> Callable[[], None]:
         """Call the function with each edit that is refused permanently. Return a function that unsubscribes it."""
         return self._portal.call(lambda: self._inner.on_refused(callback))
+
+    @property
+    def refused(self) -> Sequence[Refusal]:
+        """The refused edits, oldest first. They are kept, also in the local store, until `forget_refused` is called."""
+        return self._portal.call(lambda: self._inner.refused)
+
+    def forget_refused(self) -> None:
+        """Drop the edits in `refused`, once the program has dealt with them."""
+        self._portal.call(lambda: self._inner.forget_refused())
 
     def observe(self, callback: Callable[[Sequence[Change]], None]) -> Callable[[], None]:
         """Call the function with the changes of each edit, local or remote. Return a function that unsubscribes it.
@@ -3918,6 +3930,26 @@ class SyncStoredContext:
             Unavailable: the voters' documents are not identical yet, or there is no majority.
         """
         return self._portal.run(self._inner.compact(timeout_s=timeout_s))
+
+    def late_edits(self, *, timeout_s: float | None = None) -> LateEdits:
+        """Return the edits that nodes kept aside at a compaction, because they could not convert them.
+
+        Raises:
+            Unavailable: `BEHIND`: not all nodes are upgraded.
+
+        Example:
+            for edit in (stored.late_edits()).edits:
+                print(edit.actor, edit.changes)
+        """
+        return self._portal.run(self._inner.late_edits(timeout_s=timeout_s))
+
+    def discard_late_edits(self, edits: Iterable[LateEdit], *, timeout_s: float | None = None) -> None:
+        """Delete these late edits, and those that their nodes kept aside before them.
+
+        Raises:
+            Unavailable: a node did not answer, and may still have its edits.
+        """
+        self._portal.run(self._inner.discard_late_edits(edits, timeout_s=timeout_s))
 
     def presence(self) -> SyncPresence:
         """Return the presence data, read-only. Close it after use."""

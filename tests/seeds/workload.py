@@ -45,7 +45,7 @@ from tests.seeds.features.document_editing import Editor, EditRecords, Edits
 from tests.seeds.features.erasures import Eraser, ErasureRecords
 from tests.seeds.features.leases import LeaseClient, LeaseRecords
 from tests.seeds.features.merges import MergeClient, MergeRecords
-from tests.seeds.features.offline_editing import OfflineEditor
+from tests.seeds.features.offline_editing import PLACES, OfflineEditor
 from tests.seeds.features.outboxes import OutboxRecords, RoamingClient
 from tests.seeds.features.payloads import PayloadClient, PayloadRecords
 from tests.seeds.features.payments import PayingClient, PaymentRecords
@@ -150,10 +150,11 @@ class Workload:
         self._changes_rules = changes_rules
         self._erases = erases
         self.records = Records()
-        self._roamer: OfflineEditor | None = None
+        self._roamers: list[OfflineEditor] = []
         if cluster.has_contexts and cluster.folder is not None:
-            rng = random.Random(cluster.rng.random())
-            self._roamer = OfflineEditor(cluster, self.records.edits, rng, cluster.folder)
+            for place in PLACES:
+                rng = random.Random(cluster.rng.random())
+                self._roamers.append(OfflineEditor(cluster, self.records.edits, rng, cluster.folder, place))
         self._roaming: RoamingClient | None = None
         if not basic and cluster.folder is not None:
             rng = random.Random(cluster.rng.random())
@@ -161,8 +162,8 @@ class Workload:
 
     async def reconnect(self) -> None:
         """Reconnect the offline editor after everything is healed."""
-        if self._roamer is not None:
-            await self._roamer.reconnect()
+        for roamer in self._roamers:
+            await roamer.reconnect()
 
     async def send_outbox(self, client: Client) -> None:
         """Send what an outbox still has, after everything is healed."""
@@ -221,8 +222,8 @@ class Workload:
                 for number in range(document_editing.EDITORS):
                     rng = random.Random(self._cluster.rng.random())
                     workers.create_task(self._share(f"editor-{number}", guid, rng))
-                if self._roamer is not None:
-                    workers.create_task(self._roamer.run(self._ends_s))
+                for roamer in self._roamers:
+                    workers.create_task(roamer.run(self._ends_s))
                 workers.create_task(self._keep(random.Random(self._cluster.rng.random())))
 
     async def watch(self) -> None:

@@ -145,6 +145,7 @@ class ContextMethods:
         Args:
             name: check only this context; "": all of them.
             everywhere: check the contexts of all namespaces.
-            deep: compare the content, not only the stored digests.
+            deep: compare the content of every context. Otherwise that is done for the compacted ones and for 200
+                others, and the rest are compared by their stored digests.
         """
         return await self._contexts.verify(name, everywhere=everywhere, deep=deep, timeout_s=timeout_s)

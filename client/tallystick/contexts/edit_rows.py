@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from tallystick.contexts.changes import Change
+    from tallystick.errors import TallystickError
 
 
 class AckLevel(enum.IntEnum):
@@ -44,6 +49,18 @@ class Row:
     first_id: int = 0
 
 
+class RefusedRow(NamedTuple):
+    """A refused edit: an id that counts them, and the fields of `Refusal`."""
+
+    id: int
+    error: TallystickError
+    cause: str
+    time_unix_ms: int
+    update: bytes
+    changes: tuple[Change, ...]
+    may_be_stored: bool
+
+
 @dataclass(slots=True)
 class StoredReplica:
     """Content of a store.
@@ -57,6 +74,8 @@ class StoredReplica:
         pending: local edits that no majority has acknowledged; some may be part of the base.
         sent: writer ids under which edits were sent.
         takes_drawn_writers: all nodes accept writer ids that replicas draw.
+        refused: edits that were refused; only `Store.open` reads them.
+        heard_id: the program has heard of the refused edits up to this one.
     """
 
     guid: bytes = b""
@@ -67,9 +86,5 @@ class StoredReplica:
     pending: list[Row] = field(default_factory=list)
     sent: set[int] = field(default_factory=set)
     takes_drawn_writers: bool = False
-
-    @property
-    def is_pending_in_base(self) -> bool:
-        """Whether the base contains pending edits, so that the document without them is unknown."""
-        known = {row.id for row in self.rows}
-        return any(row.id not in known for row in self.pending)
+    refused: list[RefusedRow] = field(default_factory=list)
+    heard_id: int = 0

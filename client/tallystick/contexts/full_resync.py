@@ -1,15 +1,41 @@
-"""Replacing a replica's document by a node's: which edits must be reapplied to the new one."""
+"""Replacing a replica's document by a node's: which edits must be made again in the new one, or handed back."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tallystick.contexts.edit_rows import Row
-from tallystick.contexts.reapply import RecordedEdit, content_with
+import pycrdt
+
+from tallystick.contexts.edit_changes import EditChanges, changes_of_updates, first_id, without_insertions
+from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
+from tallystick.contexts.epoch_move import EpochMove
+from tallystick.contexts.lib0 import Reader, read_state_vector
+from tallystick.contexts.reapply import PendingEdit, Reapplier, Roots, content_with
 from tallystick.contexts.replica_state import ReplicaState
-from tallystick.contexts.store import Store
-from tallystick.errors import TallystickError
+from tallystick.contexts.typed_document import convert_panics
+from tallystick.contexts.views.kinds import Kind
+from tallystick.errors import Conflict, Reason, TallystickError, error_for
+
+
+@dataclass(frozen=True, slots=True)
+class Replacement:
+    """What happens to the outbox when the document is replaced.
+
+    Attributes:
+        from_id: edits from this id on leave the outbox.
+        edits: those of them that the new document lacks, each with its actions or its error.
+        resent: those that the node has already, and that are sent again as they are until a majority has them.
+    """
+
+    from_id: int
+    edits: Sequence[PendingEdit] = ()
+    resent: Sequence[Row] = ()
+
+    @property
+    def handed_back_id(self) -> int:
+        """Id of the newest edit that is handed back, or 0."""
+        return max((edit.row.id for edit in self.edits if edit.error is not None), default=0)
 
 
 @dataclass(slots=True)
@@ -17,49 +43,132 @@ class FullResync:
     """The full document must be fetched.
 
     Attributes:
-        before: document that the edits to reapply were made on; None: the fetched document, with pending edits and
-            `refused`.
-        refused: the edit that was refused.
-        rest: edits to reapply.
-        again_from: id from which all pending edits are reapplied too; 0: none.
+        before: document that the edits from `again_from` on were made on.
+        again_from: id from which all pending edits are made again, since their writer id is unusable; 0: none.
+        refused: the edit that a node refused, and the refusal. The edits after it are made again.
+        is_moved: nodes have answered all edits of the replica's `EpochMove`.
     """
 
     before: bytes | None = None
-    refused: Row | None = None
-    rest: Sequence[Row] = ()
     again_from: int = 0
+    refused: tuple[Row, TallystickError] | None = None
+    is_moved: bool = False
 
-    def take_unsent(self, holding: ReplicaState, content: bytes, epoch: int) -> list[RecordedEdit]:
-        """Remove the edits to reapply from the outbox, and return them with what they changed."""
-        rest = list(self.rest)
-        if self.refused is not None:
-            rest += holding.outbox.pop_from(self.refused.id)
-        elif self.again_from:
-            rest += holding.outbox.pop_from(self.again_from)
-        elif epoch != holding.epoch:
-            rest += holding.outbox.pop_from(0)
-        if not rest:
-            return []
-        before = self.before
-        if before is None:
-            refused = [self.refused.update] if self.refused is not None else []
-            kept = [row.update for row in holding.outbox.rows]
-            before = content_with(content, [*kept, *refused])
-        self.rest = rest  # keep them in case the next line fails
-        return holding.changes_since(before, rest)
+    def must_move_first(self, holding: ReplicaState, epoch: int) -> bool:
+        """Return whether a document of this generation is of no use yet: nodes must first answer the pending edits."""
+        return epoch != holding.epoch and len(holding.outbox) > 0 and not (self.is_moved or self.again_from)
+
+    def plan(self, holding: ReplicaState, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
+        """Decide on each pending edit, without changing anything.
+
+        Args:
+            kept: the content of the store, if `is_moved`.
+            content, epoch: the new document.
+
+        Raises:
+            Corrupt: pycrdt can't apply a document or an edit.
+        """
+        if self.is_moved and holding.move is not None:
+            return _after_move(holding, holding.move, kept, content, epoch)
+        if self.refused is not None and epoch == holding.epoch:
+            return _after_refusal(holding, *self.refused, content)
+        if self.again_from:
+            return self._after_reuse(holding, content, epoch)
+        return Replacement(holding.outbox.made_id + 1)
+
+    def _after_reuse(self, holding: ReplicaState, content: bytes, epoch: int) -> Replacement:
+        error = Conflict("a copy of this replica wrote with the same writer id", reason=Reason.WRITER_IN_USE)
+        from_id = self.again_from if epoch == holding.epoch else 0
+        stay, rows = _split(holding.outbox.rows, self.again_from)
+        before, roots = self.before or b"", holding.roots()
+        edits = _pending(before, rows, roots)
+        if not from_id:  # a generation began meanwhile, so the earlier edits can't stay as they are
+            edits, stay = [*_only_described(before, stay, roots, error), *edits], []
+        for edit in edits:
+            if edit.row.id <= holding.sent_id and not (from_id and _only_sets_keys(edit, roots)):
+                edit.error, edit.may_be_stored = error, True
+        _decide(edits, Reapplier(before, content_with(content, [row.update for row in stay]), roots), error)
+        return Replacement(from_id, edits)
 
 
-async def reapply_all_pending(holding: ReplicaState, store: Store, error: TallystickError) -> FullResync:
-    """Return a resync that reapplies all pending edits, since no node accepts edits of the old generation any more.
+def _only_sets_keys(edit: PendingEdit, roots: Roots) -> bool:
+    """Return whether making an edit twice adds nothing to the document."""
+    return all(step.keys and roots.kinds.get(step.root) is not Kind.COUNTER for step in edit.changes.steps)
 
-    Args:
-        error: the node's refusal. It is recorded for edits that the store can't separate from its base any more.
-    """
-    kept = await store.history()
-    first, *_ = holding.outbox.rows
-    if kept.is_pending_in_base:
-        for row in holding.outbox.pop_from(first.id):
-            holding.on_refused(row, error)
-        return FullResync(before=holding.replica.doc.get_update())
-    waiting = {row.id for row in holding.outbox.rows}
-    return FullResync(before=content_with(kept.base, [row.update for row in kept.rows if row.id not in waiting]))
+
+def _after_refusal(holding: ReplicaState, refused: Row, error: TallystickError, content: bytes) -> Replacement:
+    stay, rows = _split(holding.outbox.rows, refused.id)
+    with convert_panics():
+        state_vector = pycrdt.get_state(content)
+    resent = {row.id: row for row in rows[1:] if row.id <= holding.sent_id and _fits_as_it_is(row, state_vector)}
+    rows = [row for row in rows if row.id not in resent]
+    before, roots = content_with(content, [row.update for row in (*stay, *resent.values())]), holding.roots()
+    edits = _pending(before, rows, roots)
+    if edits:
+        edits[0].error, edits[0].may_be_stored = error, refused.level >= AckLevel.LOCAL
+        dependent = error_for(error.reason, f"the edit builds on one that was refused: {error.message}", error.metadata)
+        _decide(edits, Reapplier(before, before, roots), dependent)
+    return Replacement(refused.id, edits, list(resent.values()))
+
+
+def _fits_as_it_is(row: Row, state_vector: bytes) -> bool:
+    """Return whether a document has all items that an edit inserts or deletes."""
+    clocks = read_state_vector(state_vector)
+    with convert_panics():
+        rest = pycrdt.get_update(row.update, state_vector)
+    if first_id(rest) is not None:
+        return False
+    reader = Reader(rest[1:])
+    for _ in range(reader.uint()):
+        held = clocks.get(reader.uint(), 0)
+        if max((reader.uint() + reader.uint() for _ in range(reader.uint())), default=0) > held:
+            return False
+    return True
+
+
+def _after_move(holding: ReplicaState, move: EpochMove, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
+    rows = [row for row in move.rows if row.id in move.refused] + _split(holding.outbox.rows, move.last_id + 1)[1]
+    if not rows:
+        return Replacement(0)
+    error = Conflict(
+        f"the context was compacted to epoch {epoch}, and the edit of epoch {holding.epoch} has no certain place in it",
+        reason=Reason.EPOCH_CONFLICT,
+        metadata={"epoch": str(epoch)},
+    )
+    roots, logged = holding.roots(), {row.id for row in kept.rows}
+    lacking = {row_id for row in rows for row_id in range(row.first_id or row.id, row.id + 1)}
+    before = content_with(
+        kept.base,
+        [row.update for row in kept.rows if not (row.is_local and (row.id in lacking or row.id > move.last_id))],
+    )
+    in_base = {row.id for row in kept.pending} - logged
+    edits = _only_described(before, [row for row in rows if row.id in in_base], roots, error)
+    edits += _pending(before, [row for row in rows if row.id not in in_base], roots)
+    for edit in edits:
+        refusal = move.refused.get(edit.row.id)
+        if refusal is not None and refusal.may_be_stored:
+            edit.error, edit.may_be_stored = refusal.error, True
+    converted = [row.writer for row in move.rows if row.id not in move.refused] if epoch == holding.epoch + 1 else []
+    _decide(edits, Reapplier(before, content, roots, converted[-1] if converted else 0), error)
+    return Replacement(0, edits)
+
+
+def _split(rows: Sequence[Row], from_id: int) -> tuple[list[Row], list[Row]]:
+    return [row for row in rows if row.id < from_id], [row for row in rows if row.id >= from_id]
+
+
+def _pending(before: bytes, rows: Sequence[Row], roots: Roots) -> list[PendingEdit]:
+    found = changes_of_updates(before, [row.update for row in rows], roots.types) if rows else []
+    return [PendingEdit(row, changes) for row, changes in zip(rows, found, strict=True)]
+
+
+def _only_described(content: bytes, rows: Sequence[Row], roots: Roots, error: TallystickError) -> list[PendingEdit]:
+    """Return edits that are part of a document already, to be handed back. What they deleted is no longer known."""
+    before = without_insertions(content, [row.update for row in rows]) if rows else b""
+    edits = _pending(before, rows, roots)
+    return [PendingEdit(edit.row, EditChanges((), edit.changes.changes), error) for edit in edits]
+
+
+def _decide(edits: Sequence[PendingEdit], reapplier: Reapplier, otherwise: TallystickError) -> None:
+    for edit in edits:
+        reapplier.decide(edit, otherwise)

@@ -13,6 +13,12 @@ OUTBOX_BYTES: Final = 64 * 1024 * 1024
 OUTBOX_UPDATES: Final = 500_000
 """Number of such edits."""
 
+REFUSED_EDITS: Final = 500_000
+"""Number of refused edits that a replica keeps until the program forgets them. The oldest are dropped first."""
+
+REFUSED_BYTES: Final = 128 * 1024 * 1024
+"""Size of their updates."""
+
 GROUP_UPDATES: Final = 500
 """Number of waiting edits that are sent as one update."""
 

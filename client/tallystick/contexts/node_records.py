@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tallystick._model import convert
 from tallystick._model.cursor import Cursor
@@ -13,6 +14,9 @@ from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Revision
 from tallystick.v1 import context_pb2
+
+if TYPE_CHECKING:
+    from tallystick.contexts.changes import Change
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +208,46 @@ class NodeTrim:
     error: str
 
 
+@dataclass(frozen=True, slots=True)
+class LateEdit:
+    """An edit that a node held when the context was compacted, and kept aside because it could not convert it.
+
+    Its author may also have sent it to another node, so look at the content before you make the edit again.
+
+    Attributes:
+        number: increases with each edit that this node keeps aside. A large edit has several entries.
+        epoch: generation of the document that the edit was made in.
+        changes: what it changed, with the positions of that generation.
+    """
+
+    node_id: str
+    number: int
+    epoch: int
+    actor: str
+    cause: str
+    time_unix_ms: int
+    changes: tuple[Change, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LateEdits:
+    """The late edits of a context, by node and number.
+
+    Attributes:
+        unanswered: ids of the nodes that did not answer, and may have more.
+    """
+
+    edits: tuple[LateEdit, ...]
+    unanswered: tuple[str, ...]
+
+
+def _changes(data: bytes) -> tuple[Change, ...]:
+    from tallystick.contexts.changes import Change, ChangeKind  # loads pycrdt
+
+    rows = json.loads(data or b"[]")
+    return tuple(Change(path, ChangeKind(kind), old, new, count) for path, kind, old, new, count in rows)
+
+
 _fields: Final = Fields(info=convert.context_info, cursor=Cursor.of, revision=convert.revision)
 
 edit: Final = _fields(context_pb2.Edit, Edit)
@@ -220,6 +264,7 @@ measure: Final = _fields(
     writers="size.writers",
     tombstones="size.tombstones",
 )
+late_edit: Final = _fields(context_pb2.LateEdit, LateEdit, changes=_changes)
 node_trim: Final = _fields(
     context_pb2.NodeTrim, NodeTrim, size_before_bytes="bytes_before", size_after_bytes="bytes_after"
 )

@@ -1,75 +1,211 @@
-"""Reapplies edits to another document, when their updates can't be merged.
+"""Makes edits again in another document, when their updates can't be merged.
 
 An update refers to ids of earlier items. If those will never exist, because an earlier update was refused or the
-document has a new generation, the update is useless. But its changes are known: keys that were set and deleted,
-elements that were inserted and removed. These are made again. Concurrent edits of lists and texts may shift their
-positions, and changes whose target no longer exists are left out.
+document has a new generation, the update is useless. Its changes are made again where their meaning is certain:
+
+- A key is set by its name. It is deleted only if it still has the value that the author saw. A counter gets the amount.
+- Lists and texts are changed only where `Alignment` knows the place.
+- Nested types are changed only if their whole root is as the author saw it.
+
+An edit is made as a whole or not at all. All other edits are handed back to the program.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import pycrdt
 
-from tallystick.contexts.change_events import KeysChanged, TypeChange, XmlChanged, listen
-from tallystick.contexts.changes import plain
+from tallystick.contexts.alignment import Alignment, Span
+from tallystick.contexts.edit_changes import (
+    SCRATCH,
+    Content,
+    EditChanges,
+    Step,
+    changes_of_updates,
+    document_of,
+    length_of,
+    root_content,
+)
 from tallystick.contexts.edit_rows import Row
+from tallystick.contexts.lib0 import read_state_vector, write_uint
 from tallystick.contexts.typed_document import Document, SharedType, convert_panics
-from tallystick.errors import Invalid, Reason
+from tallystick.contexts.views.kinds import RESERVED, Kind, counter_value, root_key
+from tallystick.contexts.views.root import get_or_absent, kinds_in, reserved_root
+from tallystick.errors import Invalid, Reason, TallystickError
 
-SCRATCH: Final = 3
-"""Client id of temporary documents."""
+Action = Callable[[Document], None]
 
-Step = Callable[[Document], None]
+_SEALED: Final = "sealed"
+_RENUMBERED: Final = "sealed_ids"
+"""Keys of the reserved root: the previous generation's state vector, and a mark that late edits keep their writer."""
 
 
-@dataclass(frozen=True, slots=True)
-class RecordedEdit:
-    """An edit to reapply, and its changes."""
+@dataclass(slots=True)
+class PendingEdit:
+    """A local edit that the new document does not have.
+
+    Attributes:
+        error: why it is handed back; None while it may be made again.
+        may_be_stored: a node may have accepted it, so making it again could double it.
+        actions: make it in the new document; filled in by `Reapplier`.
+    """
 
     row: Row
-    steps: tuple[Step, ...]
-
-    def reapply(self, doc: Document) -> None:
-        """Make the edit inside the caller's transaction.
-
-        Raises:
-            Invalid: `TYPE_CLASH`: a list has become a text.
-        """
-        for step in self.steps:
-            step(doc)
+    changes: EditChanges
+    error: TallystickError | None = None
+    may_be_stored: bool = False
+    actions: Sequence[Action] = ()
 
 
-def edits_to_reapply(before: bytes, rows: Sequence[Row], types: Mapping[str, SharedType]) -> list[RecordedEdit]:
-    """Return the changes of these edits, so that they can be made again.
+class Roots(NamedTuple):
+    """Types and recorded kinds of the roots of the document that edits were made on, by name."""
+
+    types: Mapping[str, type[SharedType]]
+    kinds: Mapping[str, Kind]
+
+
+class Reapplier:
+    """Decides which edits are made again, in their order. It changes no document.
 
     Args:
         before: document that the first edit was made on.
-        types: the roots, for their types.
+        target: the new document.
+        converted_writer: writer id whose late edits are in both, since a node converted them; 0: none.
 
     Raises:
-        Corrupt: the updates can't be applied to the document.
+        Corrupt: pycrdt can't apply a document.
     """
-    doc = Document(SCRATCH)
-    with convert_panics():
-        doc.apply_update(before)
-    steps: list[Step] = []
-    stops = [_collect(doc, name, type(sample), steps) for name, sample in types.items()]
-    out = []
-    for row in rows:
-        with convert_panics():
-            doc.apply_update(row.update)
-        out.append(RecordedEdit(row, tuple(steps)))
-        steps.clear()
-    for stop in stops:
-        stop()
-    return out
+
+    def __init__(self, before: bytes, target: bytes, roots: Roots, converted_writer: int = 0) -> None:
+        self._updates, self._roots, self._converted_writer = (before, target), roots, converted_writer
+        self._before, self._target = (document_of((update,), roots.types) for update in self._updates)
+        self._target_kinds = kinds_in(self._target)
+        self._contents: dict[str, tuple[Content, Content]] = {}
+        self._alignments: dict[str, Alignment] = {}
+        self._is_same: dict[str, bool] = {}
+        self._keys: dict[tuple[str, str], bool] = {}  # whether the last edit of a key was made again
+        self._sums: dict[tuple[str, str], object] = {}  # slots of counters, as the author has them
+
+    def decide(self, edit: PendingEdit, otherwise: TallystickError) -> None:
+        """Give the next edit its actions, or else an error; `otherwise` if the edit has no certain place."""
+        steps = edit.changes.steps
+        error = edit.error or next(filter(None, map(self._clash, steps)), None)
+        planned = [self._plan(step) for step in steps] if error is None else []
+        if error is not None or None in planned:
+            edit.error = error or otherwise
+            for step in steps:
+                self._record_refused(step)
+        else:
+            edit.actions = [action for found in planned if found is not None for action in found[0]]
+            for step, found in zip(steps, planned, strict=True):
+                self._record_made(step, found[1] if found is not None else None)
+        for step in steps:
+            self._sums.update(((step.root, key), new) for key, (_, new) in step.keys.items() if self._is_counter(step))
+
+    def _clash(self, step: Step) -> TallystickError | None:
+        ours, theirs = self._roots.kinds.get(step.root), self._target_kinds.get(step.root)
+        is_list = self._roots.types[step.root] is pycrdt.Array
+        if (ours and theirs and ours is not theirs) or (is_list and self._target.holds_characters(step.root)):
+            return Invalid(f"another replica gave the root {step.root!r} another kind", reason=Reason.TYPE_CLASH)
+        return None
+
+    def _plan(self, step: Step) -> tuple[list[Action], Alignment | None] | None:
+        """Return the actions of a step, and the alignment of its root after them; None if it has no certain place."""
+        if not step.is_plain or (step.path and not self._is_unchanged(step.root)):
+            return None
+        actions: list[Action] = []
+        kind = self._roots.kinds.get(step.root)
+        if kind is not None and step.root not in self._target_kinds:  # a refused edit may have been the first
+            actions.append(partial(_record_kind, step.root, kind))
+        if step.keys:
+            keys = self._plan_keys(step)
+            return None if keys is None else ([*actions, keys], None)
+        if step.path:
+            return [*actions, partial(_splice, step, _as_it_is(step))], None
+        found = self._alignment(step.root).reapplied(step.delta)
+        return None if found is None else ([*actions, partial(_splice, step, found[1])], found[0])
+
+    def _plan_keys(self, step: Step) -> Action | None:
+        if step.path:
+            return partial(_set_keys, step, step.keys)
+        keys: dict[str, tuple[bool, object]] = {}
+        amounts: list[Any] = []
+        for key, (is_set, new) in step.keys.items():
+            was_made = self._keys.get((step.root, key))
+            if is_set and self._is_counter(step):
+                old = self._sums.get((step.root, key), self._values(step.root, key)[0])
+                amounts += [counter_value((new,)), -counter_value((old,))]
+            elif is_set or was_made:
+                keys[key] = (is_set, new)
+            elif was_made is not None:  # it deletes the value of a refused edit
+                return None
+            elif (values := self._values(step.root, key))[0] == values[1]:  # else another value has replaced it
+                keys[key] = (False, None)
+        return partial(_set_keys, step, keys, amounts=amounts)
+
+    def _record_made(self, step: Step, alignment: Alignment | None) -> None:
+        if alignment is not None:
+            self._alignments[step.root] = alignment
+        if not step.path:
+            self._keys.update(((step.root, key), True) for key, (is_set, _) in step.keys.items() if is_set)
+
+    def _record_refused(self, step: Step) -> None:
+        if step.delta and not step.path:
+            self._alignments[step.root] = self._alignment(step.root).refused(step.delta)
+        self._is_same[step.root] = False
+        keys = step.path[:1] or [key for key, (is_set, _) in step.keys.items() if is_set]
+        self._keys.update(((step.root, str(key)), False) for key in keys)
+
+    def _is_counter(self, step: Step) -> bool:
+        return not step.path and self._roots.kinds.get(step.root) is Kind.COUNTER
+
+    def _content(self, root: str) -> tuple[Content, Content]:
+        if root not in self._contents:
+            with convert_panics():
+                self._contents[root] = root_content(self._before, root), root_content(self._target, root)
+        return self._contents[root]
+
+    def _values(self, root: str, key: str) -> list[object]:
+        return [content.get(key, ...) if isinstance(content, dict) else ... for content in self._content(root)]
+
+    def _is_unchanged(self, root: str) -> bool:
+        """Return whether a root is the same in both documents, up to the current edit."""
+        if root not in self._is_same:
+            seen, there = self._content(root)
+            self._is_same[root] = seen == there
+        return self._is_same[root]
+
+    def _alignment(self, root: str) -> Alignment:
+        if root not in self._alignments:
+            seen, there = self._content(root)
+            whole = [Span(0, len(seen))]
+            same = (whole, whole) if seen == there else self._converted_spans(root)
+            is_text = self._roots.types[root] is pycrdt.Text
+            self._alignments[root] = Alignment.of(len(seen), len(there), *same, is_text=is_text)
+        return self._alignments[root]
+
+    def _converted_spans(self, root: str) -> tuple[list[Span], list[Span]]:
+        """Return where the elements that a node converted are in both documents; nothing if some were deleted since."""
+        marks, writer = reserved_root(self._target), self._converted_writer
+        sealed = get_or_absent(marks, _SEALED)
+        if not writer or _RENUMBERED not in marks or not isinstance(sealed, bytes | bytearray):
+            return [], []
+        first = read_state_vector(bytes(sealed)).get(writer, 0)
+        count = read_state_vector(self._before.get_state()).get(writer, 0) - first
+        if count <= 0:
+            return [], []
+        seen, there = (
+            _spans_of_ids(update, root, self._roots, writer, Span(start, count))
+            for update, start in zip(self._updates, (first, 0), strict=True)
+        )
+        return (seen, there) if sum(span.length for span in seen) == sum(span.length for span in there) else ([], [])
 
 
-def content_with(content: bytes, updates: Iterable[bytes]) -> bytes:
+def content_with(content: bytes, updates: Sequence[bytes]) -> bytes:
     """Return a document with these updates applied.
 
     Raises:
@@ -77,110 +213,67 @@ def content_with(content: bytes, updates: Iterable[bytes]) -> bytes:
     """
     doc = Document(SCRATCH)
     with convert_panics():
-        for update in (content, *updates):
-            if update:
-                doc.apply_update(update)
+        for update in filter(None, (content, *updates)):
+            doc.apply_update(update)
         return doc.get_update()
 
 
-def _collect(doc: Document, name: str, kind: type[SharedType], steps: list[Step]) -> Callable[[], None]:
-    """Add the changes of a root to `steps`. Return a function that ends this."""
-    return listen(doc.get(name, type=kind), lambda reported: steps.append(_step(name, kind, reported)))
+def _spans_of_ids(content: bytes, root: str, roots: Roots, writer: int, clocks: Span) -> list[Span]:
+    """Return where a range of a writer's ids is in a root. pycrdt tells that only when they are deleted, in a copy."""
+    deletion = b"".join(map(write_uint, (0, 1, writer, 1, *clocks)))
+    (found,) = changes_of_updates(content, [deletion], {root: roots.types[root]})
+    spans, at = [], 0
+    for part in (part for step in found.steps if step.root == root and not step.path for part in step.delta):
+        if "delete" in part:
+            spans.append(Span(at, part["delete"]))
+        at += part.get("retain", part.get("delete", 0))
+    return spans
 
 
-def _step(name: str, kind: type[SharedType], reported: TypeChange) -> Step:
-    path = reported.path
-    if isinstance(reported, KeysChanged):
-        keys = {key: (change.is_set, _value(change.new)) for key, change in reported.keys.items()}
-        return lambda doc: _set_keys(_at(doc, name, kind, path), keys)
-    if isinstance(reported, XmlChanged):
-        return _refuse_xml
-    delta = [{verb: _value(value) for verb, value in step.items()} for step in reported.delta]
-    return lambda doc: _splice(_at(doc, name, kind, path), delta)
-
-
-def _refuse_xml(_doc: Document) -> None:
-    raise Invalid("changes inside XML elements can't be made again", reason=Reason.INVALID_OPERATION)
-
-
-def _value(value: object) -> object:
-    """Return a copy of a value for another document, with new shared types in place of its own."""
-    if isinstance(value, pycrdt.Map):
-        return pycrdt.Map({key: _value(item) for key, item in value.items()})
-    if isinstance(value, pycrdt.Array):
-        return pycrdt.Array([_value(item) for item in value])
-    if isinstance(value, pycrdt.Text):
-        return pycrdt.Text(str(value))
-    if isinstance(value, list):
-        return [_value(item) for item in value]
-    return value
-
-
-def _at(doc: Document, name: str, kind: type[SharedType], path: Sequence[str | int]) -> object:
-    """Return the object at a path, or None if it no longer exists. Raises `Invalid` (`TYPE_CLASH`)."""
-    here: object = doc.get(name, type=kind)
-    if kind is pycrdt.Array and doc.holds_characters(name):
-        raise Invalid(f"the root {name!r} contains text and is not a list", reason=Reason.TYPE_CLASH)
-    for part in path:
-        if isinstance(here, pycrdt.Map) and isinstance(part, str):
-            here = here.get(part)
-        elif isinstance(here, pycrdt.Array) and isinstance(part, int) and part < len(here):
-            here = here[part]
+def _as_it_is(step: Step) -> list[tuple[int, Any]]:
+    made, at = list[tuple[int, Any]](), 0
+    for part in step.delta:
+        if "retain" in part:
+            at += part["retain"]
+        elif "delete" in part:
+            made.append((at, part["delete"]))
         else:
-            return None
+            made.append((at, part["insert"]))
+            at += length_of(part["insert"])
+    return made
+
+
+def _at(doc: Document, step: Step) -> Any:
+    here: Any = reserved_root(doc) if step.root == RESERVED else doc.typed[step.root]
+    for part in step.path:
+        here = here[part]
     return here
 
 
-def _set_keys(target: object, keys: Mapping[str, tuple[bool, object]]) -> None:
-    if not isinstance(target, pycrdt.Map):
-        return
+def _record_kind(root: str, kind: Kind, doc: Document) -> None:
+    if root_key(root) not in reserved_root(doc):
+        reserved_root(doc)[root_key(root)] = kind.value
+
+
+def _set_keys(step: Step, keys: Mapping[str, tuple[bool, object]], doc: Document, amounts: Sequence[Any] = ()) -> None:
+    target = _at(doc, step)
     for key, (is_set, value) in keys.items():
         if is_set:
             target[key] = value
         elif key in target:
             del target[key]
+    if amounts:
+        slot = str(doc.client_id)
+        target[slot] = counter_value((get_or_absent(target, slot), *amounts))
 
 
-def _splice(target: object, delta: Sequence[Mapping[str, object]]) -> None:
-    if not isinstance(target, pycrdt.Array | pycrdt.Text):
-        return
-    at = 0
-    for step in delta:
-        size = _size(target)
-        at = min(at, size)
-        if isinstance(target, pycrdt.Text):
-            at = _boundary(target, at)
-        if "retain" in step:
-            at += _count(step["retain"])
-        elif "delete" in step:
-            end = min(at + _count(step["delete"]), size)
-            if isinstance(target, pycrdt.Text):
-                end = _boundary(target, end)
-            if end > at:
-                del target[at:end]
-        elif isinstance(target, pycrdt.Text):
-            text = str(step["insert"])
-            target.insert(at, text)
-            at += len(text.encode())
+def _splice(step: Step, made: Sequence[tuple[int, Any]], doc: Document) -> None:
+    target = _at(doc, step)
+    for at, what in made:
+        if isinstance(what, int):
+            del target[at : at + what]
+        elif isinstance(what, list):
+            for offset, value in enumerate(what):
+                target.insert(at + offset, value)
         else:
-            values = step["insert"] if isinstance(step["insert"], list) else [step["insert"]]
-            for value in values:
-                target.insert(at, value)
-                at += 1
-
-
-def _size(target: pycrdt.Array[object] | pycrdt.Text) -> int:
-    return len(str(target).encode()) if isinstance(target, pycrdt.Text) else len(target)
-
-
-def _boundary(text: pycrdt.Text, at: int) -> int:
-    """Return the byte index of the next character boundary."""
-    data = str(text).encode()
-    while at < len(data) and data[at] & 0xC0 == 0x80:
-        at += 1
-    return at
-
-
-def _count(value: object) -> int:
-    number = plain(value)
-    return int(number) if isinstance(number, int | float) else 0
+            target.insert(at, what)

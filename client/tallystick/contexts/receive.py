@@ -13,10 +13,12 @@ from typing import Final
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
 from tallystick.contexts.changes import Author
+from tallystick.contexts.edit_rows import StoredReplica
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.lib0 import covers, read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES
 from tallystick.contexts.replica_state import ReplicaState
+from tallystick.contexts.send import ReopenStream
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.sync_stream import OPEN_S, Stream
 from tallystick.contexts.writer_ids import WriterIdPool
@@ -46,21 +48,27 @@ class UpdateReceiver:
             AttemptError: the stream has ended.
             Unavailable, Undecided: edits must be reapplied, and there is no writer id for them.
             Corrupt: pycrdt can't apply it.
+            ReopenStream: it is of a new generation, to which nodes must first convert pending edits.
         """
         holding, standing = self._state, self._standing
-        is_exchange = standing.exchange is not None
+        is_exchange, exchange = standing.exchange is not None, standing.exchange or FullResync()
         content, cursor = await self._read_whole()
         writer = await supply.fresh(read_state_vector(cursor.state_vector), is_needed=is_exchange)
+        kept = await holding.history() if exchange.is_moved else StoredReplica()
         await holding.idle()
         # No `await` from here on, so that no edit comes in between.
-        exchange, standing.exchange = standing.exchange or FullResync(), None
-        try:
-            again = exchange.take_unsent(holding, content, info.epoch)
-            holding.begin(guid=info.guid, epoch=info.epoch, schema=info.schema, content=content, writer=writer)
-        except Corrupt:
-            standing.exchange = exchange
-            raise
-        holding.reapply(again)
+        if exchange.must_move_first(holding, info.epoch):
+            standing.exchange = None
+            raise ReopenStream
+        plan = exchange.plan(holding, kept, content, info.epoch)
+        if exchange.is_moved and holding.move is not None and holding.move.needs_round(plan.handed_back_id):
+            standing.exchange = None
+            raise ReopenStream
+        changes = holding.begin(
+            guid=info.guid, epoch=info.epoch, schema=info.schema, content=content, writer=writer, from_id=plan.from_id
+        )
+        standing.exchange = None
+        holding.reapply(plan.edits, plan.resent, changes)
         self._caught_up(cursor)
 
     async def _read_whole(self) -> tuple[bytes, context_pb2.Cursor]:

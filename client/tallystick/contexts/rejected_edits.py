@@ -1,54 +1,109 @@
-"""Edits that were refused permanently, kept for `flush` and passed to listeners."""
+"""Edits that were refused permanently: handed back by `flush` and to listeners, and kept until they are forgotten."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from tallystick.contexts.edit_rows import Row
+from tallystick._model.pickled import reads_older_pickles
+from tallystick.contexts.changes import Change
+from tallystick.contexts.edit_rows import RefusedRow
+from tallystick.contexts.limits import REFUSED_BYTES, REFUSED_EDITS
+from tallystick.contexts.store import Store
 from tallystick.contexts.subscribers import call_each
 from tallystick.errors import TallystickError
 
-REFUSALS_KEPT: Final = 1000
-"""Number of refused edits kept until `flush` reports them; the oldest are dropped first."""
+_ALL: Final = 2**63 - 1
 
 
+@reads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """An edit that was refused. It is not part of the document.
+    """An edit that was refused. It is not part of the document, unless it `may_be_stored`.
 
     Attributes:
         error: reason of the refusal.
         update: the edit in Yjs's update format v1.
+        changes: what the edit changed, as `Context.changes` tells it, with the positions that its author saw. A removal
+            from a list or text has the removed content in `old`.
+        may_be_stored: the edit was sent before, to a node that may have stored it. Look at the content before you make
+            the edit again.
+
+    Example:
+        for change in refusal.changes:
+            print(change.kind, change.path, change.new)
     """
 
     error: TallystickError
     cause: str
     time_unix_ms: int
     update: bytes
+    changes: tuple[Change, ...] = ()
+    may_be_stored: bool = False
 
 
 class RejectedEdits:
     """The refused edits of one replica. Its length is the number that `flush` has not reported yet."""
 
-    def __init__(self) -> None:
-        self._kept: deque[Refusal] = deque(maxlen=REFUSALS_KEPT)
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._kept: deque[RefusedRow] = deque()
+        self._size_bytes = 0
+        self._last_id = 0
+        self._flushed_id = 0  # `flush` has reported the edits up to this one
+        self._heard_id = 0  # and this one, `flush` or a listener
         self._listeners: list[Callable[[Refusal], None]] = []
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return min(self._last_id - self._flushed_id, len(self._kept))
 
-    def add(self, row: Row, error: TallystickError) -> None:
+    @property
+    def kept(self) -> list[Refusal]:
+        """All refused edits that were not forgotten, oldest first."""
+        return self._after(0)
+
+    def load(self, rows: Iterable[RefusedRow], heard_id: int) -> None:
+        """Take over the refused edits of a store, of which earlier processes heard those up to `heard_id`."""
+        self._kept = deque(rows)
+        self._size_bytes = sum(len(row.update) for row in self._kept)
+        self._flushed_id = self._heard_id = heard_id
+        self._last_id = max(heard_id, self._kept[-1].id if self._kept else 0)
+
+    def add(self, refusal: Refusal) -> None:
         """Record a refused edit, and call the listeners."""
-        refusal = Refusal(error, row.cause, row.time_unix_ms, row.update)
-        self._kept.append(refusal)
-        call_each(self._listeners, refusal, "on_refused")
+        self._last_id += 1
+        row = RefusedRow(
+            self._last_id, refusal.error, refusal.cause, refusal.time_unix_ms, refusal.update, refusal.changes,
+            refusal.may_be_stored,
+        )  # fmt: skip
+        self._kept.append(row)
+        self._size_bytes += len(row.update)
+        self._store.add_refused(row)
+        while len(self._kept) > REFUSED_EDITS or self._size_bytes > REFUSED_BYTES:
+            self._forget_through(self._kept[0].id)
+        if self._listeners:
+            self._hear()
+            call_each(self._listeners, refusal, "on_refused")
+
+    def forget(self) -> None:
+        """Drop the refused edits, also from the store."""
+        self._forget_through(self._last_id)
+        self._hear()
+
+    def reset(self) -> None:
+        """Remove what the store has of the refused edits of another document."""
+        self._store.forget_refused(_ALL)
+        self._store.heard_refused(0)
 
     def listen(self, callback: Callable[[Refusal], None]) -> Callable[[], None]:
-        """Call the function with each refused edit from now on. Return a function that unsubscribes it."""
+        """Call the function with each refused edit that nobody has heard of. Return a function that unsubscribes it."""
         self._listeners.append(callback)
+        unheard = self._after(self._heard_id)
+        self._hear()
+        for refusal in unheard:
+            call_each([callback], refusal, "on_refused")
 
         def remove() -> None:
             if callback in self._listeners:
@@ -57,19 +112,37 @@ class RejectedEdits:
         return remove
 
     def raise_first(self) -> None:
-        """Raise the error of the first refused edit, if there is one, and clear the list."""
-        if self._kept:
-            error = self._first()
-            self._kept.clear()
-            raise error
+        """Raise the error of the first edit that was refused since the last call, if there is one."""
+        if len(self):
+            refusals, self._flushed_id = self._after(self._flushed_id), self._last_id
+            self._hear()
+            raise _error_of(refusals)
 
     def unheard(self) -> TallystickError | None:
-        """Return the error of the first refused edit, unless `flush` or a listener has reported it."""
-        return self._first() if self._kept and not self._listeners else None
+        """Return the error of the first refused edit that neither `flush` nor a listener has reported, once."""
+        refusals = self._after(self._heard_id)
+        self._hear()
+        return _error_of(refusals) if refusals else None
 
-    def _first(self) -> TallystickError:
-        error = self._kept[0].error
-        metadata = {**error.metadata, "refused_edits": str(len(self._kept))}
-        found = type(error)(error.message, reason=error.reason, metadata=metadata)
-        found.__cause__ = error
-        return found
+    def _after(self, row_id: int) -> list[Refusal]:
+        return [Refusal(*row[1:]) for row in self._kept if row.id > row_id] if row_id < self._last_id else []
+
+    def _hear(self) -> None:
+        if self._heard_id < self._last_id:
+            self._heard_id = self._last_id
+            self._store.heard_refused(self._last_id)
+
+    def _forget_through(self, row_id: int) -> None:
+        while self._kept and self._kept[0].id <= row_id:
+            self._size_bytes -= len(self._kept.popleft().update)
+        self._store.forget_refused(row_id)
+
+
+def _error_of(refusals: list[Refusal]) -> TallystickError:
+    """Return the error of the first refusal, with all of them in its attribute `refusals`."""
+    error = refusals[0].error
+    metadata = {**error.metadata, "refused_edits": str(len(refusals))}
+    found = type(error)(error.message, reason=error.reason, metadata=metadata)
+    found.__cause__ = error
+    vars(found)["refusals"] = tuple(refusals)
+    return found

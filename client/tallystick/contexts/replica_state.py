@@ -2,25 +2,29 @@
 
 `SyncLink` exchanges this state with a node. Updates of others are applied, then stored; local edits are queued for
 sending and stored in the same step. When the document is replaced (`begin`), unsent edits of the same generation stay
-queued. Others are applied again to the new document, each with its own cause (`reapply`).
+queued. Others are made again in the new document, each with its own cause, or handed back (`reapply`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 from tallystick.contexts.changes import Author, Change
+from tallystick.contexts.edit_changes import changes_of_updates, types_of, without_insertions
 from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
+from tallystick.contexts.epoch_move import EpochMove
 from tallystick.contexts.lib0 import covers, read_state_vector
-from tallystick.contexts.reapply import RecordedEdit, edits_to_reapply
-from tallystick.contexts.rejected_edits import RejectedEdits
+from tallystick.contexts.reapply import PendingEdit, Roots
+from tallystick.contexts.rejected_edits import Refusal, RejectedEdits
 from tallystick.contexts.replica import LocalEdit, Replica
 from tallystick.contexts.store import Store
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.contexts.unsent_edits import UnsentEdits
-from tallystick.contexts.views.root import set_all_root_types
-from tallystick.errors import Invalid, Overloaded, Reason, TallystickError
+from tallystick.contexts.views.root import kinds_in, set_all_root_types
+from tallystick.errors import Corrupt, Overloaded, TallystickError
 
 
 class ReplicaState:
@@ -34,8 +38,9 @@ class ReplicaState:
         check_edit: called before a local edit starts; raises if edits are not allowed.
 
     Attributes:
-        is_remaking: whether edits were taken out of the outbox and are not reapplied yet.
-        is_moving: whether the document has a new generation that this replica has not received yet.
+        is_remaking: whether a node has refused an edit, and the document is not replaced yet.
+        move: set while the document has a new generation that this replica has not received yet.
+        sent_id: id up to which edits may have been sent, by this process or an earlier one.
         remade_id: id of the last reapplied edit.
         sent_before: writer ids under which earlier processes sent edits.
     """
@@ -57,15 +62,17 @@ class ReplicaState:
         self.epoch = 0
         self.schema = b""
         self.error: TallystickError | None = None
-        self.refusals = RejectedEdits()
+        self.refusals = RejectedEdits(store)
         self.more = asyncio.Event()
         self._progress = asyncio.Event()
         self._last_id = 0
         self.is_remaking = False
-        self.is_moving = False
+        self.move: EpochMove | None = None
+        self.sent_id = 0
         self.remade_id = 0
         self.sent_before: frozenset[int] = frozenset()
         self._time_unix_ms: int | None = None
+        self._held_changes: list[Change] | None = None  # not None while edits are made again
 
     def load(self, kept: StoredReplica, writer: int | None) -> None:
         """Load the content of a store.
@@ -81,45 +88,85 @@ class ReplicaState:
         self.replica.replace(writer, (update for update in updates if update))
         for row in kept.pending:
             self.outbox.add(row)
+        self.sent_id = max((row.id for row in kept.pending if row.writer in kept.sent or row.level), default=0)
+        self.refusals.load(kept.refused, kept.heard_id)
         self.more.set()
 
-    def begin(self, *, guid: bytes, epoch: int, schema: bytes, content: bytes, writer: int | None) -> None:
-        """Replace the document by a node's. Unsent edits stay queued if the generation (`epoch`) is the same.
+    @property
+    def is_moving(self) -> bool:
+        """Whether the document has a new generation that this replica has not received yet."""
+        return self.move is not None
+
+    def begin(
+        self, *, guid: bytes, epoch: int, schema: bytes, content: bytes, writer: int | None, from_id: int
+    ) -> list[Change]:
+        """Replace the document by a node's, and return what that changed. Call `reapply` next.
 
         Args:
             content: the full document as one update.
             writer: a new writer id for the next edits; None if there is none yet.
+            from_id: edits from this id on leave the outbox; those before it stay queued.
 
         Raises:
-            Corrupt: the content can't be applied.
+            Corrupt: the content can't be applied; nothing has changed.
         """
-        kept = self.outbox.rows if epoch == self.epoch else ()
-        changes = self.replica.replace(writer, (content, *(row.update for row in kept)))
+        changes = self.replica.replace(writer, (content, *(row.update for row in self.outbox.rows if row.id < from_id)))
+        self.outbox.pop_from(from_id)
+        if not len(self.outbox):
+            self.outbox.done(self.outbox.made_id)
+        if not self.guid:  # the store may have had a document that was deleted
+            self.refusals.reset()
         self.guid, self.epoch, self.schema = guid, epoch, schema
-        self.is_moving = False
+        self.move = None
         self._store.begin(guid, epoch, schema, self.replica.doc.get_update(), self.outbox.rows)
+        return changes
+
+    def reapply(self, edits: Sequence[PendingEdit], resent: Sequence[Row], changes: Sequence[Change]) -> None:
+        """Make edits again in the new document, with their original times, and hand back those that have an error.
+
+        Callbacks run only afterwards, since their edits would shift the places that the edits were given.
+
+        Args:
+            resent: edits that are queued again as they are.
+            changes: what `begin` has returned.
+        """
+        self._held_changes = list(changes)
+        try:
+            for row in resent:
+                self._held_changes += self.replica.apply(row.update)
+                self._last_id = self.sent_id = self._last_id + 1
+                self._queue(replace(row, id=self._last_id, first_id=0, level=AckLevel.MADE))
+            failure = None
+            for edit in edits:  # the places of later edits count on each one before them
+                edit.error = edit.error or failure
+                failure = self._make_again(edit) or failure
+        finally:
+            changes, self._held_changes = self._held_changes, None
+        self.is_remaking = False
+        if edits or resent:
+            self.remade_id = self.outbox.made_id
         self._notify(changes)
+        for edit in edits:
+            if edit.error is not None:
+                row, found = edit.row, edit.changes.changes
+                self.refusals.add(
+                    Refusal(edit.error, row.cause, row.time_unix_ms, row.update, found, edit.may_be_stored)
+                )
         self.notify_waiters()
 
-    def reapply(self, edits: Sequence[RecordedEdit]) -> None:
-        """Apply these edits again, with their original times. An edit that fails is recorded as refused."""
-        for edit in edits:
-            self._time_unix_ms = edit.row.time_unix_ms
-            try:
-                if not edit.steps:
-                    raise Invalid(
-                        "cannot reapply the edit: what it changed is unknown", reason=Reason.INVALID_OPERATION
-                    )
-                with convert_panics(), self.replica.transaction(edit.row.cause):
-                    edit.reapply(self.replica.doc)
-            except TallystickError as error:
-                self.on_refused(edit.row, error)
-            finally:
-                self._time_unix_ms = None
-        self.is_remaking = False
-        if edits:
-            self.remade_id = self._last_id
-        self.notify_waiters()
+    def _make_again(self, edit: PendingEdit) -> TallystickError | None:
+        if edit.error is not None or not edit.actions:
+            return None
+        self._time_unix_ms = edit.row.time_unix_ms
+        try:
+            with convert_panics(), self.replica.transaction(edit.row.cause):
+                for action in edit.actions:
+                    action(self.replica.doc)
+        except TallystickError as error:
+            edit.error = error
+        finally:
+            self._time_unix_ms = None
+        return edit.error
 
     def take_writer(self, writer: int | None) -> None:
         """Set the writer id of a replica that had none."""
@@ -159,27 +206,30 @@ class ReplicaState:
         self.more.set()
         self.notify_waiters()
 
+    async def history(self) -> StoredReplica:
+        """Return the content of the store. Raises Unavailable if its disk is full or fails."""
+        return await self._store.history()
+
     def squash(self) -> None:
         """Store the current document in place of its updates, if the store has too many of them."""
         if self._store.is_long and not self.replica.is_editing:
             self._store.squash(self.replica.doc.get_update())
 
-    def remove_merged(self, through_id: int) -> None:
-        """Remove edits up to this id from the outbox: the new generation contains them."""
-        self.outbox.done(through_id)
-        self._store.reached(self.outbox.local_id, self.outbox.quorum_id)
+    def on_converted(self, local_id: int) -> None:
+        """Record that a node has stored the edits of the old generation up to this id. They stay in the outbox."""
+        if local_id > self.outbox.local_id:
+            self.outbox.local_id = local_id
+            self._store.reached(local_id, self.outbox.quorum_id)
+        self.more.set()
         self.notify_waiters()
 
-    def refuse(self, row: Row, error: TallystickError) -> list[Row]:
-        """Remove a permanently refused edit and those after it from the outbox. Return the latter, to be reapplied."""
-        _, *rest = self.outbox.pop_from(row.id)
-        self.is_remaking = self.is_remaking or bool(rest)
-        self.on_refused(row, error)
-        return rest
-
     def on_refused(self, row: Row, error: TallystickError) -> None:
-        """Record a refused edit and notify the listeners."""
-        self.refusals.add(row, error)
+        """Hand back an edit that the replica's document contains, with what it inserted, and notify the listeners."""
+        changes: tuple[Change, ...] = ()
+        with suppress(Corrupt):  # then the program gets only the update
+            before = without_insertions(self.replica.doc.get_update(), [row.update])
+            changes = changes_of_updates(before, [row.update], self.roots().types)[0].changes
+        self.refusals.add(Refusal(error, row.cause, row.time_unix_ms, row.update, changes, row.id <= self.sent_id))
         self.notify_waiters()
 
     def notify_waiters(self) -> None:
@@ -254,16 +304,19 @@ class ReplicaState:
         self.error = self.error or error
         self.notify_waiters()
 
-    def changes_since(self, before: bytes, rows: Sequence[Row]) -> list[RecordedEdit]:
-        """Return the changes of edits that were made on the document `before`, so that they can be reapplied."""
-        set_all_root_types(self.replica.doc)
-        return edits_to_reapply(before, rows, self.replica.doc.typed)
+    def roots(self) -> Roots:
+        """Return the types and kinds of all roots of the replica's document."""
+        with convert_panics():
+            set_all_root_types(self.replica.doc)
+            return Roots(types_of(self.replica.doc), kinds_in(self.replica.doc))
 
     # Callbacks of the replica.
 
     def _check(self) -> None:
         if self.error is not None:
             raise self.error
+        if self._held_changes is not None:  # these edits were admitted before
+            return
         if self._store.is_behind:
             raise Overloaded("the local disk is too slow for more edits; retry later")
         self._check_edit()
@@ -282,9 +335,7 @@ class ReplicaState:
             cause=made.cause,
         )
         self._time_unix_ms = None  # callbacks may edit below
-        self.outbox.add(row)
-        self._store.add(row)
-        self.more.set()
+        self._queue(row)
         if made.changes:
             author = Author(self._actor, made.cause, row.time_unix_ms, is_local=True)
             changes = [change.by(author) for change in made.changes]
@@ -293,6 +344,13 @@ class ReplicaState:
             else:
                 self._notify(changes)
 
+    def _queue(self, row: Row) -> None:
+        self.outbox.add(row)
+        self._store.add(row)
+        self.more.set()
+
     def _notify(self, changes: Sequence[Change]) -> None:
-        if changes:
+        if self._held_changes is not None:
+            self._held_changes += changes
+        elif changes:
             self._on_changes(changes)

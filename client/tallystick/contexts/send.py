@@ -1,9 +1,8 @@
 """Sends the local edits of a context on one stream, and handles their acknowledgements and refusals.
 
 - If a node acknowledges nothing for `ACK_S` seconds, the stream is closed, and another node is used.
-- If an edit is refused, the document is fetched again, and the edits after it are reapplied.
-- When the document has a new generation, edits of the old one are sent first. The new document is fetched once a
-  majority has them.
+- If an edit is refused, the document is fetched again, and the edits after it are made again.
+- When the document has a new generation, edits of the old one are sent first, on a stream of their own (`EpochMove`).
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ from tallystick._model.cursor import Cursor
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
 from tallystick.contexts.edit_rows import AckLevel, Row
-from tallystick.contexts.full_resync import FullResync, reapply_all_pending
+from tallystick.contexts.epoch_move import EpochMove
+from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.limits import UPDATE_BYTES
 from tallystick.contexts.replica import too_large
 from tallystick.contexts.replica_state import ReplicaState
@@ -44,7 +44,7 @@ class UpdateSender:
 
     Args:
         reuse: records under which writer ids edits are sent.
-        store: source of pending edits that no node accepts any more, and that must be reapplied.
+        store: the local store of the replica.
         clock: monotonic time in seconds.
     """
 
@@ -59,17 +59,20 @@ class UpdateSender:
     ) -> None:
         self._stream, self._state, self._store = stream, holding, store
         self._standing, self._reuse, self._clock = standing, reuse, clock
-        self._before = b""
-        self._drains_to = 0
+        self._move: EpochMove | None = None  # set if this stream sends edits of the old generation
+        self._has_sent = False
 
     async def run(self) -> None:
         """Send local edits until cancelled, or until the stream must be closed."""
         holding = self._state
+        if holding.move is not None and self._move is None:
+            self._stream.break_off(f"{self._stream.endpoint.address} does not have the new generation yet")
+            return
         while True:
-            through_id = self._drains_to if self._standing.is_draining else None
-            group = holding.outbox.next_group(self._clock(), through_id=through_id)
+            group = (self._move or holding.outbox).next_group(self._clock())
             if group is not None:
-                if len(group.update) > UPDATE_BYTES:
+                self._has_sent = True
+                if len(group.update) > UPDATE_BYTES and self._move is None:
                     self._give_up(group.rows[0], too_large(len(group.update)))
                     self._stream.break_off("an edit is too large to send")
                     return
@@ -78,9 +81,10 @@ class UpdateSender:
                 except Unavailable as error:
                     self._stream.break_off(f"cannot record what was sent: {error.message}")
                     return
+                holding.sent_id = max(holding.sent_id, group.last_id)
                 await self._stream.send(context_pb2.SyncRequest(update=_message(group)))
                 continue
-            since_s = holding.outbox.oldest_unacknowledged_s()
+            since_s = (holding.outbox if self._move is None else self._move.queue).oldest_unacknowledged_s()
             if since_s is not None and self._clock() - since_s > ACK_S:
                 self._stream.break_off(f"{self._stream.endpoint.address} acknowledged nothing for {ACK_S} s")
                 return
@@ -90,16 +94,20 @@ class UpdateSender:
                     await holding.more.wait()
 
     def on_ack(self, ack: context_pb2.SyncAck) -> None:
-        """Handle an acknowledgement. Raises `ReopenStream` once a majority has all edits of the old generation."""
+        """Handle an acknowledgement. Raises `ReopenStream` if a move to a new generation begins or ends with it."""
         level = AckLevel.QUORUM if ack.level == context_pb2.ACK_LEVEL_QUORUM else AckLevel.LOCAL
-        if not self._standing.is_draining:
+        if self._move is not None:
+            if level is AckLevel.QUORUM and ack.cursor.guid:
+                self._standing.after = Cursor.of(ack.cursor)  # the node of the new document must have these edits
+            self._move.on_ack(ack.number, level)
+            self._state.on_converted(self._move.local_id)
+            self._check_moved(self._move)
+        elif ack.cursor.epoch > self._state.epoch:  # it overtook the notice of the new generation
+            raise ReopenStream
+        else:
             self._standing.record_cursor(ack.cursor)
-        elif ack.cursor.guid:
-            self._standing.after = Cursor.of(ack.cursor)  # the node of the new document must have these edits
-        self._state.on_ack(ack.number, level)
-        if not self._standing.is_draining:  # else pending edits must stay separate from the base
+            self._state.on_ack(ack.number, level)
             self._state.squash()  # also called here, since a client that only writes receives no updates
-        self._check_drained()
 
     async def on_refused(self, refused: context_pb2.SyncRefused) -> None:
         """Handle a refused edit.
@@ -109,16 +117,20 @@ class UpdateSender:
             AttemptError: the edit is not the cause; retry later.
         """
         error = error_for(refused.error.reason, refused.error.message, refused.error.metadata)
-        group = self._state.outbox.group(refused.number)
-        if group is None:
-            return
-        if error.reason is Reason.EPOCH_CONFLICT and self._standing.is_draining:
-            self._standing.exchange = await reapply_all_pending(self._state, self._store, error)
-            raise ReopenStream
-        if error.reason in PASSING:
+        is_late = self._move is not None and error.reason is Reason.EPOCH_CONFLICT
+        if error.reason in PASSING and not is_late:
             raise AttemptError(Failure(Unavailable(error.message, reason=error.reason, metadata=error.metadata)))
         if not isinstance(error, Refused) or error.reason is Reason.CONTEXT_NOT_FOUND:
             raise AttemptError(Failure(error))
+        if self._move is not None:
+            self._move.on_refused(refused.number, error)
+            self._state.is_remaking = True
+            self._state.more.set()
+            self._check_moved(self._move)
+            return
+        group = self._state.outbox.group(refused.number)
+        if group is None:
+            return
         if len(group.rows) > 1:
             for row in group.rows:
                 row.goes_alone = True
@@ -127,33 +139,31 @@ class UpdateSender:
         raise ReopenStream
 
     def _give_up(self, row: Row, error: TallystickError) -> None:
-        """Give up an edit: fetch the document without it, and reapply the edits after it."""
-        rest = self._state.refuse(row, error)
-        before = self._before if self._standing.is_draining else None
-        self._standing.exchange = FullResync(before=before, refused=row, rest=rest)
+        """Give up an edit: fetch the document without it, and make the edits after it again."""
+        self._state.is_remaking = True
+        self._standing.exchange = FullResync(refused=(row, error))
 
     def on_new_epoch(self) -> None:
-        """Handle a new generation of the document.
-
-        The new generation contains the edits that a node had acknowledged before. The others are sent until a majority
-        has them, which convert them. Edits made meanwhile are reapplied to the new document.
+        """Handle a new generation of the document: from now on, this stream has nodes convert the pending edits.
 
         Raises:
-            ReopenStream: there are none to send.
+            ReopenStream: there are none, or this stream has sent edits already.
         """
-        if not self._standing.is_draining:
-            self._standing.is_draining = True
-            self._before = self._state.replica.doc.get_update()
-            self._drains_to = self._state.outbox.made_id
-            if not self._state.is_moving:  # else a node has acknowledged edits that it converted itself
-                self._state.is_moving = True
-                self._state.remove_merged(self._state.outbox.local_id)
-        self._check_drained()
+        holding = self._state
+        if self._move is not None:
+            return
+        holding.move = move = holding.move or EpochMove()
+        if self._has_sent and len(holding.outbox):
+            raise ReopenStream
+        self._move, self._standing.is_draining = move, True
+        move.begin_stream(holding.outbox.rows, holding.sent_id)
+        holding.more.set()
+        self._check_moved(move)
 
-    def _check_drained(self) -> None:
-        """Request the new document once a majority has all edits of the old generation."""
-        if self._standing.is_draining and self._state.outbox.first_id > self._drains_to:
-            self._standing.exchange = FullResync(before=self._before)
+    def _check_moved(self, move: EpochMove) -> None:
+        """Close the stream once it has all its answers, and request the new document if no edit must be sent again."""
+        if move.is_answered:
+            self._standing.exchange = FullResync(is_moved=True) if move.is_done else None
             raise ReopenStream
 
 
@@ -166,4 +176,5 @@ def _message(group: EditGroup) -> context_pb2.SyncUpdate:
         cause=first.cause,
         epoch=first.epoch,
         time_unix_ms=first.time_unix_ms,
+        hands_back=True,
     )

@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import socket
 import sqlite3
@@ -25,12 +26,13 @@ from tallystick._shield import shield
 from tallystick._store_file import StoreFile
 from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick._system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
-from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
+from tallystick.contexts.changes import Change, ChangeKind
+from tallystick.contexts.edit_rows import AckLevel, RefusedRow, Row, StoredReplica
 from tallystick.contexts.limits import BACKLOG_BYTES, LOG_BYTES, LOG_UPDATES
-from tallystick.errors import Conflict, Corrupt, Overloaded, Reason, Unavailable
+from tallystick.errors import Conflict, Corrupt, Overloaded, Reason, Unavailable, error_for
 
 FORMAT: Final = 1
-"""Version of the file format. Files of other versions are refused."""
+"""Version of the file format. Files of other versions are refused. Older clients ignore the table `refused`."""
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
@@ -40,6 +42,10 @@ CREATE TABLE IF NOT EXISTS rows (
   id INTEGER PRIMARY KEY, content BLOB NOT NULL, is_local INTEGER NOT NULL, writer INTEGER NOT NULL,
   epoch INTEGER NOT NULL, time_unix_ms INTEGER NOT NULL, actor TEXT NOT NULL, cause TEXT NOT NULL,
   node_id TEXT NOT NULL, level INTEGER NOT NULL, in_base INTEGER NOT NULL DEFAULT 0
+);
+CREATE TABLE IF NOT EXISTS refused (
+  id INTEGER PRIMARY KEY, error TEXT NOT NULL, cause TEXT NOT NULL, time_unix_ms INTEGER NOT NULL,
+  content BLOB NOT NULL, changes TEXT NOT NULL, may_be_stored INTEGER NOT NULL
 );
 CREATE INDEX IF NOT EXISTS pending ON rows (id) WHERE is_local AND level < 2;
 """
@@ -71,6 +77,7 @@ class SqliteStore:
         self._db: sqlite3.Connection | None = None
         self._waiting: list[Statement] = []
         self._commit: asyncio.Task[None] | None = None
+        self._added = self._committed = 0  # numbers of statements
         self._log_bytes = self._log_rows = 0
         self.backlog_bytes = 0
 
@@ -149,6 +156,18 @@ class SqliteStore:
         ]
         self._write(statements)
 
+    def add_refused(self, row: RefusedRow) -> None:
+        error = json.dumps([row.error.reason.value, row.error.message, row.error.metadata])
+        changes = json.dumps([[each.path, each.kind.value, each.old, each.new, each.count] for each in row.changes])
+        values = (row.id, error, row.cause, row.time_unix_ms, row.update, changes, row.may_be_stored)
+        self._write([("INSERT OR REPLACE INTO refused VALUES (?, ?, ?, ?, ?, ?, ?)", values)])
+
+    def heard_refused(self, through_id: int) -> None:
+        self._write([("INSERT OR REPLACE INTO meta VALUES ('heard_id', ?)", (through_id,))])
+
+    def forget_refused(self, through_id: int) -> None:
+        self._write([("DELETE FROM refused WHERE id <= ?", (through_id,))])
+
     def squash(self, base: bytes) -> None:
         self._write(
             [
@@ -160,7 +179,8 @@ class SqliteStore:
         self._log_bytes = self._log_rows = 0
 
     async def synced(self) -> None:
-        while self._waiting or self._commit is not None:
+        added = self._added  # not what is added meanwhile: a busy program would keep this waiting
+        while self._committed < added:
             if self._commit is None:
                 self._start()
             if self._commit is not None:
@@ -168,7 +188,7 @@ class SqliteStore:
 
     async def close(self) -> None:
         try:
-            if self._db is not None:
+            while self._db is not None and self._committed < self._added:
                 await self.synced()
         finally:
             await self._on_thread(self._close)
@@ -176,7 +196,8 @@ class SqliteStore:
 
     def _write(self, statements: Sequence[Statement]) -> None:
         self._waiting.extend(statements)
-        if self._commit is None:
+        self._added += len(statements)
+        if self._commit is None and self._waiting:
             self._start()
 
     def _start(self) -> None:
@@ -184,20 +205,21 @@ class SqliteStore:
         self._commit.add_done_callback(_ignore_failure)
 
     async def _commit_waiting(self) -> None:
-        """Commit all waiting statements, including those added meanwhile."""
+        """Commit the waiting statements, and start the next commit for those added meanwhile."""
         await asyncio.sleep(0)  # include what the current turn of the event loop adds
+        statements, self._waiting = self._waiting, []
+        size_bytes = self.backlog_bytes
         try:
-            while self._waiting:
-                statements, self._waiting = self._waiting, []
-                size_bytes = self.backlog_bytes
-                try:
-                    await self._on_thread(lambda taken=statements: self._execute(taken))  # type: ignore[misc]
-                except BaseException:
-                    self._waiting = statements + self._waiting  # keep the order; the next write retries them
-                    raise
-                self.backlog_bytes -= size_bytes
+            await self._on_thread(lambda: self._execute(statements))
+        except BaseException:
+            self._waiting = statements + self._waiting  # keep the order; the next write retries them
+            raise
         finally:
             self._commit = None
+        self._committed += len(statements)
+        self.backlog_bytes -= size_bytes
+        if self._waiting:
+            self._start()
 
     async def _on_thread(self, function: Callable[[], T]) -> T:
         return await shield(asyncio.get_running_loop().run_in_executor(self._thread, function))
@@ -220,9 +242,17 @@ class SqliteStore:
                     raise Conflict(f"{self.path} has the {name} {found!r}, not {wanted!r}", reason=Reason.WRITER_IN_USE)
             self._check_place(db)
             self._execute([(_FORGET_SENT, ())])
-            return self._load()
+            kept = self._load()
+            kept.refused = self._load_refused(db)
         except self._file.library.Error as error:
             raise self._failure(error) from error
+        return kept
+
+    def _load_refused(self, db: sqlite3.Connection) -> list[RefusedRow]:
+        try:
+            return [_refused_row(*line) for line in db.execute("SELECT * FROM refused ORDER BY id")]
+        except (ValueError, TypeError) as error:
+            raise Corrupt(f"{self.path} is damaged: a refused edit cannot be read") from error
 
     def _check_place(self, db: sqlite3.Connection) -> None:
         place = _file_identity(self.path)
@@ -264,6 +294,7 @@ class SqliteStore:
             pending=pending,
             sent={writer for (writer,) in db.execute("SELECT writer FROM sent")},
             takes_drawn_writers=bool(meta.get("takes_drawn_writers")),
+            heard_id=meta.get("heard_id", 0),
         )
 
     def _take_spare(self) -> int | None:
@@ -347,6 +378,13 @@ def _row(line: tuple[int, bytes, int, int, int, int, str, str, str, int, int]) -
         node_id=line[8],
         level=AckLevel(line[9]),
     )
+
+
+def _refused_row(
+    row_id: int, error: str, cause: str, time_unix_ms: int, update: bytes, changes: str, may_be_stored: int
+) -> RefusedRow:
+    read = tuple(Change(path, ChangeKind(kind), old, new, count) for path, kind, old, new, count in json.loads(changes))
+    return RefusedRow(row_id, error_for(*json.loads(error)), cause, time_unix_ms, update, read, bool(may_be_stored))
 
 
 def _ignore_failure(task: asyncio.Task[None]) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
-from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
+from tallystick.contexts.edit_rows import AckLevel, RefusedRow, Row, StoredReplica
 from tallystick.contexts.limits import LOG_BYTES, LOG_UPDATES
 
 
@@ -91,6 +91,18 @@ class Store(Protocol):
 
     def reached(self, local_id: int, quorum_id: int) -> None:
         """Record how far local edits are acknowledged: up to which id by a node, and by a majority."""
+        ...
+
+    def add_refused(self, row: RefusedRow) -> None:
+        """Keep a refused edit for later processes. `begin` does not remove it."""
+        ...
+
+    def heard_refused(self, through_id: int) -> None:
+        """Record that the program has heard of the refused edits up to this id."""
+        ...
+
+    def forget_refused(self, through_id: int) -> None:
+        """Remove the refused edits up to this id."""
         ...
 
     def squash(self, base: bytes) -> None:
@@ -181,6 +193,15 @@ class MemoryStore:
             if row.id > local_id or row.level >= AckLevel.LOCAL:
                 break
             row.level = AckLevel.LOCAL
+
+    def add_refused(self, row: RefusedRow) -> None:
+        """Do nothing: no later process opens this store."""
+
+    def heard_refused(self, through_id: int) -> None:
+        """Do nothing, as `add_refused`."""
+
+    def forget_refused(self, through_id: int) -> None:
+        """Do nothing, as `add_refused`."""
 
     def squash(self, base: bytes) -> None:
         self._kept.base = base

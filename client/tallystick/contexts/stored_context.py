@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Final
 
 from tallystick._model.cursor import Cursor
@@ -16,6 +16,8 @@ from tallystick.contexts.node_records import (
     Compaction,
     ContextMeasure,
     Edit,
+    LateEdit,
+    LateEdits,
     NodeTrim,
     Overlap,
     RootContent,
@@ -23,6 +25,7 @@ from tallystick.contexts.node_records import (
     blame_line,
     compaction,
     edit,
+    late_edit,
     node_trim,
     overlap,
     version,
@@ -285,6 +288,46 @@ class StoredContext:
         self._calls.session.saw(answer.info.revision)
         self._calls.contexts_session.saw(answer.info.revision)
         return compaction(answer)
+
+    async def late_edits(self, *, timeout_s: float | None = None) -> LateEdits:
+        """Return the edits that nodes kept aside at a compaction, because they could not convert them.
+
+        Raises:
+            Unavailable: `BEHIND`: not all nodes are upgraded.
+
+        Example:
+            for edit in (await stored.late_edits()).edits:
+                print(edit.actor, edit.changes)
+        """
+        request = context_pb2.ListLateEditsRequest(context=self._ref)
+        edits: list[LateEdit] = []
+        unanswered: set[str] = set()
+        while True:
+            page = await self._calls.read(
+                lambda node: node.contexts.ListLateEdits, request, consistency=Consistency.LOCAL, timeout_s=timeout_s
+            )
+            unanswered.update(page.unanswered)
+            if not page.edits:
+                return LateEdits(tuple(edits), tuple(sorted(unanswered)))
+            edits += map(late_edit, page.edits)
+            request.after_node_id, request.after_number = edits[-1].node_id, edits[-1].number
+
+    async def discard_late_edits(self, edits: Iterable[LateEdit], *, timeout_s: float | None = None) -> None:
+        """Delete these late edits, and those that their nodes kept aside before them.
+
+        Raises:
+            Unavailable: a node did not answer, and may still have its edits.
+        """
+        request = context_pb2.DiscardLateEditsRequest(context=self._ref)
+        for each in edits:
+            request.through_numbers[each.node_id] = max(request.through_numbers[each.node_id], each.number)
+        answer = await self._calls.read(
+            lambda node: node.contexts.DiscardLateEdits, request, consistency=Consistency.LOCAL, timeout_s=timeout_s
+        )
+        if answer.unanswered:
+            raise Unavailable(
+                f"late edits of {self.name!r} stay on {', '.join(answer.unanswered)}, which did not answer"
+            )
 
     def presence(self) -> Presence:
         """Return the presence data, read-only. Close it after use."""

@@ -573,6 +573,7 @@ class SyncUpdate(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HANDS_BACK_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """1, 2, ... within this stream"""
     writer: _builtins.int
@@ -583,6 +584,10 @@ class SyncUpdate(_message.Message):
     """the replica's generation; an update of an older one is carried over"""
     time_unix_ms: _builtins.int
     """by the client's clock; informational only"""
+    hands_back: _builtins.bool
+    """The client hands back edits of an older generation that are refused as EPOCH_CONFLICT. Once all nodes have the peer
+    version 1.7, such an update is converted only if every node gets the same result, and never has to wait for others.
+    """
     def __init__(
         self,
         *,
@@ -592,10 +597,11 @@ class SyncUpdate(_message.Message):
         cause: _builtins.str = ...,
         epoch: _builtins.int = ...,
         time_unix_ms: _builtins.int = ...,
+        hands_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "epoch", b"epoch", "number", b"number", "time_unix_ms", b"time_unix_ms", "update", b"update", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "epoch", b"epoch", "hands_back", b"hands_back", "number", b"number", "time_unix_ms", b"time_unix_ms", "update", b"update", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1807,3 +1813,174 @@ class TrimContextResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TrimContextResponse: _TypeAlias = TrimContextResponse  # noqa: Y015
+
+@_typing.final
+class LateEdit(_message.Message):
+    """An edit that a node held when a new generation began, and could not convert."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    number: _builtins.int
+    """increases with each edit that this node keeps aside"""
+    epoch: _builtins.int
+    """the generation that the edit was made in"""
+    actor: _builtins.str
+    cause: _builtins.str
+    time_unix_ms: _builtins.int
+    changes: _builtins.bytes
+    """JSON: a list of [path, kind, old, new, count]"""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        number: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        time_unix_ms: _builtins.int = ...,
+        changes: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "cause", b"cause", "changes", b"changes", "epoch", b"epoch", "node_id", b"node_id", "number", b"number", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LateEdit: _TypeAlias = LateEdit  # noqa: Y015
+
+@_typing.final
+class ListLateEditsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    AFTER_NODE_ID_FIELD_NUMBER: _builtins.int
+    AFTER_NUMBER_FIELD_NUMBER: _builtins.int
+    after_node_id: _builtins.str
+    """the last edit of the previous page; empty: the first page"""
+    after_number: _builtins.int
+    @_builtins.property
+    def context(self) -> Global___ContextRef: ...
+    def __init__(
+        self,
+        *,
+        context: Global___ContextRef | None = ...,
+        after_node_id: _builtins.str = ...,
+        after_number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_node_id", b"after_node_id", "after_number", b"after_number", "context", b"context"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListLateEditsRequest: _TypeAlias = ListLateEditsRequest  # noqa: Y015
+
+@_typing.final
+class ListLateEditsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    EDITS_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def edits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LateEdit]:
+        """by node id and number; empty: there are no more"""
+
+    @_builtins.property
+    def unanswered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """members that did not answer"""
+
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        edits: _abc.Iterable[Global___LateEdit] | None = ...,
+        unanswered: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["edits", b"edits", "header", b"header", "unanswered", b"unanswered"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListLateEditsResponse: _TypeAlias = ListLateEditsResponse  # noqa: Y015
+
+@_typing.final
+class DiscardLateEditsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ThroughNumbersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    THROUGH_NUMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def context(self) -> Global___ContextRef: ...
+    @_builtins.property
+    def through_numbers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """by node id: the last edit to discard"""
+
+    def __init__(
+        self,
+        *,
+        context: Global___ContextRef | None = ...,
+        through_numbers: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "through_numbers", b"through_numbers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscardLateEditsRequest: _TypeAlias = DiscardLateEditsRequest  # noqa: Y015
+
+@_typing.final
+class DiscardLateEditsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    @_builtins.property
+    def unanswered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+        unanswered: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "unanswered", b"unanswered"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscardLateEditsResponse: _TypeAlias = DiscardLateEditsResponse  # noqa: Y015

@@ -124,6 +124,16 @@ class ContextServiceStub(object):
                 request_serializer=tallystick_dot_v1_dot_context__pb2.TrimContextRequest.SerializeToString,
                 response_deserializer=tallystick_dot_v1_dot_context__pb2.TrimContextResponse.FromString,
                 _registered_method=True)
+        self.ListLateEdits = channel.unary_unary(
+                '/tallystick.v1.ContextService/ListLateEdits',
+                request_serializer=tallystick_dot_v1_dot_context__pb2.ListLateEditsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_context__pb2.ListLateEditsResponse.FromString,
+                _registered_method=True)
+        self.DiscardLateEdits = channel.unary_unary(
+                '/tallystick.v1.ContextService/DiscardLateEdits',
+                request_serializer=tallystick_dot_v1_dot_context__pb2.DiscardLateEditsRequest.SerializeToString,
+                response_deserializer=tallystick_dot_v1_dot_context__pb2.DiscardLateEditsResponse.FromString,
+                _registered_method=True)
 
 
 class ContextServiceServicer(object):
@@ -248,6 +258,19 @@ class ContextServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListLateEdits(self, request, context):
+        """Lists the edits that members kept aside at a compaction, because they could not convert them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DiscardLateEdits(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ContextServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -335,6 +358,16 @@ def add_ContextServiceServicer_to_server(servicer, server):
                     servicer.TrimContext,
                     request_deserializer=tallystick_dot_v1_dot_context__pb2.TrimContextRequest.FromString,
                     response_serializer=tallystick_dot_v1_dot_context__pb2.TrimContextResponse.SerializeToString,
+            ),
+            'ListLateEdits': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLateEdits,
+                    request_deserializer=tallystick_dot_v1_dot_context__pb2.ListLateEditsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_context__pb2.ListLateEditsResponse.SerializeToString,
+            ),
+            'DiscardLateEdits': grpc.unary_unary_rpc_method_handler(
+                    servicer.DiscardLateEdits,
+                    request_deserializer=tallystick_dot_v1_dot_context__pb2.DiscardLateEditsRequest.FromString,
+                    response_serializer=tallystick_dot_v1_dot_context__pb2.DiscardLateEditsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -801,6 +834,60 @@ class ContextService(object):
             '/tallystick.v1.ContextService/TrimContext',
             tallystick_dot_v1_dot_context__pb2.TrimContextRequest.SerializeToString,
             tallystick_dot_v1_dot_context__pb2.TrimContextResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListLateEdits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.ContextService/ListLateEdits',
+            tallystick_dot_v1_dot_context__pb2.ListLateEditsRequest.SerializeToString,
+            tallystick_dot_v1_dot_context__pb2.ListLateEditsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DiscardLateEdits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tallystick.v1.ContextService/DiscardLateEdits',
+            tallystick_dot_v1_dot_context__pb2.DiscardLateEditsRequest.SerializeToString,
+            tallystick_dot_v1_dot_context__pb2.DiscardLateEditsResponse.FromString,
             options,
             channel_credentials,
             insecure,

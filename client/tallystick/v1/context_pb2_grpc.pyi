@@ -67,6 +67,9 @@ class ContextServiceStub:
     """Rebuilds the document without its history, as a new generation."""
     TrimContext: _grpc.UnaryUnaryMultiCallable[_context_pb2.TrimContextRequest, _context_pb2.TrimContextResponse]
     """Drops the stored history of the document on every member. The content, its ids and its generation stay."""
+    ListLateEdits: _grpc.UnaryUnaryMultiCallable[_context_pb2.ListLateEditsRequest, _context_pb2.ListLateEditsResponse]
+    """Lists the edits that members kept aside at a compaction, because they could not convert them."""
+    DiscardLateEdits: _grpc.UnaryUnaryMultiCallable[_context_pb2.DiscardLateEditsRequest, _context_pb2.DiscardLateEditsResponse]
 
 @_typing.type_check_only
 class ContextServiceAsyncStub(ContextServiceStub):
@@ -107,6 +110,9 @@ class ContextServiceAsyncStub(ContextServiceStub):
     """Rebuilds the document without its history, as a new generation."""
     TrimContext: _aio.UnaryUnaryMultiCallable[_context_pb2.TrimContextRequest, _context_pb2.TrimContextResponse]  # type: ignore[assignment]
     """Drops the stored history of the document on every member. The content, its ids and its generation stay."""
+    ListLateEdits: _aio.UnaryUnaryMultiCallable[_context_pb2.ListLateEditsRequest, _context_pb2.ListLateEditsResponse]  # type: ignore[assignment]
+    """Lists the edits that members kept aside at a compaction, because they could not convert them."""
+    DiscardLateEdits: _aio.UnaryUnaryMultiCallable[_context_pb2.DiscardLateEditsRequest, _context_pb2.DiscardLateEditsResponse]  # type: ignore[assignment]
 
 class ContextServiceServicer(metaclass=_abc_1.ABCMeta):
     """Shared contexts: CRDT documents that several agents edit. Creating, deleting and compacting a context are committed
@@ -246,5 +252,20 @@ class ContextServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_context_pb2.TrimContextResponse, _abc.Awaitable[_context_pb2.TrimContextResponse]]:
         """Drops the stored history of the document on every member. The content, its ids and its generation stay."""
+
+    @_abc_1.abstractmethod
+    def ListLateEdits(
+        self,
+        request: _context_pb2.ListLateEditsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_context_pb2.ListLateEditsResponse, _abc.Awaitable[_context_pb2.ListLateEditsResponse]]:
+        """Lists the edits that members kept aside at a compaction, because they could not convert them."""
+
+    @_abc_1.abstractmethod
+    def DiscardLateEdits(
+        self,
+        request: _context_pb2.DiscardLateEditsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_context_pb2.DiscardLateEditsResponse, _abc.Awaitable[_context_pb2.DiscardLateEditsResponse]]: ...
 
 def add_ContextServiceServicer_to_server(servicer: ContextServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

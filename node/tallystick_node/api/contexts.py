@@ -214,6 +214,24 @@ class ContextUpkeepMethods:
         nodes = await self._upkeep.trim(record, calls.timeout_s(context))
         return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
 
+    @calls.unary
+    async def ListLateEdits(  # noqa: N802
+        self, request: context_pb2.ListLateEditsRequest, context: Context
+    ) -> context_pb2.ListLateEditsResponse:
+        record = await self._merged.find(request.context, calls.timeout_s(context))
+        edits, unanswered = await self._upkeep.late_edits(
+            record, request.after_node_id, request.after_number, calls.timeout_s(context)
+        )
+        return context_pb2.ListLateEditsResponse(header=self._headers.make(), edits=edits, unanswered=unanswered)
+
+    @calls.unary
+    async def DiscardLateEdits(  # noqa: N802
+        self, request: context_pb2.DiscardLateEditsRequest, context: Context
+    ) -> context_pb2.DiscardLateEditsResponse:
+        record = await self._merged.find(request.context, calls.timeout_s(context))
+        unanswered = await self._upkeep.discard(record, request.through_numbers, calls.timeout_s(context))
+        return context_pb2.DiscardLateEditsResponse(header=self._headers.make(), unanswered=unanswered)
+
 
 class ContextRegistryMethods:
     """Methods that read and change records of contexts in the replicated log."""

@@ -32,11 +32,18 @@ BASE_BYTES: Final = 1536 * 1024
 compacted."""
 
 RENUMBERED_BYTES: Final = 4 * 1024 * 1024
-"""A document with its history, up to which a compaction keeps late edits however they are sent. Its cost, in the
-compaction and for the first late edit on a node, is about 2 s and 100 MiB for each MiB."""
+"""A document with the traces of its deleted items, up to which nodes convert late edits after a compaction. That
+costs about 2 s and 100 MiB for each MiB, in the compaction and for the first late edit on a node."""
 
 CARRIED_UPDATES: Final = 10_000
-"""Late updates of one writer that are converted to a new epoch; more are refused with `CONTEXT_QUOTA`."""
+"""Late updates of one writer that are converted to a new epoch; more go back to the client, and those of older clients
+are refused with `CONTEXT_QUOTA`."""
+
+SEALS_KEPT: Final = 64
+"""Compactions of a document after which a node still recognizes a repeated edit as one that it has."""
+
+LATE_EDITS_KEPT: Final = 200_000
+"""Late edits of one document that a node keeps aside; the oldest are dropped first."""
 
 CONVERTER_IDLE_S: Final = 60.0
 """Time after the last late update for which the previous epoch of its document stays in memory."""

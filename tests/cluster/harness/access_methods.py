@@ -198,11 +198,11 @@ CASES: list[Case] = [
     ),
     *_deleting("empty", anything("delete")),
     # Contexts
-    *_cases("DescribeContext Pull History Blame ListOverlaps ListVersions", DOC, _context("read")),
+    *_cases("DescribeContext Pull History Blame ListOverlaps ListVersions ListLateEdits", DOC, _context("read")),
     *_cases("CreateContext RestoreContext SaveVersion", DOC, _context("write")),
     *_cases("SaveVersion", {**DOC, **ONE}, _context("write"), named("write", "one"), variant="of a checkpoint"),
     *_cases("DeleteContext", DOC, _context("delete")),
-    *_cases("CompactContext TrimContext", DOC, _context("manage")),
+    *_cases("CompactContext TrimContext DiscardLateEdits", DOC, _context("manage")),
     *_cases("VerifyContexts", {}, everywhere("read"), variant="of all namespaces"),
     *_cases("Presence", PRESENCE, READS_PLAN),
     *_cases("Sync", [SYNC, {"resync": {}}], READS_PLAN),

@@ -1,4 +1,4 @@
-"""Client that compacts the shared document of a workload, and sometimes deletes and recreates it."""
+"""Client that trims and compacts the shared document of a workload, and sometimes deletes and recreates it."""
 
 from __future__ import annotations
 
@@ -12,14 +12,18 @@ from tallystick_node.sim.cluster import SimCluster
 from tests.seeds.features import contexts, document_editing
 from tests.seeds.features.contexts import ContextRecords
 
-PAUSE_S: Final = 5.0
+PAUSE_S: Final = 3.5
 """Average time between two operations."""
-_DELETED: Final = 0.15
-"""Share of deletions among the operations; the others are compactions."""
+_DELETED: Final = 0.1
+"""Share of deletions among the operations."""
+_TRIMMED: Final = 0.4
+"""Share of trims among the others; the rest are compactions."""
+_ROUNDS: Final = (1, 1, 2, 3)
+"""How many trims or compactions follow each other at once, so that clients miss several."""
 
 
 class ContextAdmin:
-    """Compacts, deletes and recreates the shared document."""
+    """Trims, compacts, deletes and recreates the shared document."""
 
     def __init__(self, cluster: SimCluster, records: ContextRecords, rng: random.Random) -> None:
         self._cluster = cluster
@@ -34,13 +38,18 @@ class ContextAdmin:
                 if self._rng.random() < _DELETED:
                     await self._delete(client)
                 else:
-                    await client.stored_context(document_editing.NAME).compact()
+                    await self._shrink(client)
             except NotFound:
                 guid = self._rng.randbytes(16)
                 self._records.asked[guid] = document_editing.NAME
                 await contexts.create_as(client, self._records, guid, document_editing.NAME)
             except TallystickError:
                 continue
+
+    async def _shrink(self, client: Client) -> None:
+        stored = client.stored_context(document_editing.NAME)
+        for _ in range(self._rng.choice(_ROUNDS)):
+            await (stored.trim() if self._rng.random() < _TRIMMED else stored.compact())
 
     async def _delete(self, client: Client) -> None:
         found = await client.describe_context(document_editing.NAME)

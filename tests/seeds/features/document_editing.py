@@ -4,21 +4,26 @@
   was acknowledged.
 - An edit is acknowledged when a flush that began after it returns. Edits in transit when their replica closes stay
   undecided.
+- Every acknowledged edit is in the document, unless it was handed back to its author or a node keeps it aside. An edit
+  that was handed back as not stored is not in it.
+- Editors remove elements of others from the list and the text. A removal takes only the element that its author saw.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from tallystick import Client, Cursor
 from tallystick._model.json import JSON
+from tallystick.contexts import Change, ChangeKind, Refusal
 from tallystick.contexts.context import Ack, Context
-from tallystick.errors import NotFound, Refused, Unavailable, Undecided
+from tallystick.errors import NotFound, Reason, Refused, Unavailable, Undecided
 from tallystick_node.sim.cluster import SimCluster
 
 NAME: Final = "shared"
@@ -53,6 +58,9 @@ class EditRecords:
         made: all edits.
         local, quorum: edits acknowledged as stored by a node, and by a majority.
         disk: edits acknowledged as stored on the disk of the client.
+        handed_back: edits that were handed back or kept aside, without those of the counter.
+        uncounted: sum of the additions to the counter that were.
+        not_stored: additions that were handed back with the promise that no node has them.
         versions: minimum content of each saved version, by name.
         wrong: wrong answers.
     """
@@ -62,7 +70,43 @@ class EditRecords:
     quorum: dict[Edit, None] = field(default_factory=dict)
     disk: dict[Edit, None] = field(default_factory=dict)
     versions: dict[str, list[Edit]] = field(default_factory=dict)
+    handed_back: set[Edit] = field(default_factory=set)
+    uncounted: int = 0
+    not_stored: set[Edit] = field(default_factory=set)
     wrong: list[str] = field(default_factory=list)
+
+    def take_back(self, changes: Sequence[Change]) -> None:
+        """Record the changes of an edit that was handed back or kept aside."""
+        self.handed_back.update(edits_in(changes))
+        for change in changes:
+            if change.path.startswith(f"/{_COUNTER}") and change.kind is ChangeKind.SET:
+                self.uncounted += max(0, _sum_of(change.new) - _sum_of(change.old))
+
+    def take_promise(self, refusal: Refusal) -> None:
+        """Record what a refusal promises, and complain about one that no compaction explains."""
+        if refusal.error.reason is not Reason.EPOCH_CONFLICT:
+            self.wrong.append(f"an edit of {refusal.cause} was refused: {refusal.error}")
+        if not refusal.may_be_stored:
+            self.not_stored.update(edit for edit in edits_in(refusal.changes) if edit.is_added)
+
+
+def _sum_of(slots: JSON) -> int:
+    return sum(map(_sum_of, slots.values())) if isinstance(slots, dict) else slots if isinstance(slots, int) else 0
+
+
+def edits_in(changes: Iterable[Change]) -> Iterator[Edit]:
+    """Yield the edits that changes tell of, as a program would read them."""
+    for change in changes:
+        _, kind, *keys = change.path.split("/")
+        is_added = change.kind in (ChangeKind.SET, ChangeKind.INSERT)
+        if kind in (_MAP, _SET):
+            keys = keys or (list(change.new) if isinstance(change.new, dict) else [])
+            yield from (
+                Edit(kind, json.loads(key.rpartition("#")[0]) if kind == _SET else key, is_added) for key in keys
+            )
+        elif kind in (_LIST, _TEXT):
+            new, old = elements({kind: change.new}), elements({kind: change.old})
+            yield from (*(new - old), *(edit._replace(is_added=False) for edit in old - new))
 
 
 Edits = defaultdict[bytes, EditRecords]
@@ -73,8 +117,7 @@ class Editor:
     """Client that edits the document.
 
     Args:
-        is_roaming: its replica is stored on its own disk. It writes no text, because edits that are converted several
-            epochs later may be placed inside another word, which the checks could not recognize.
+        is_roaming: its replica is stored on its own disk.
     """
 
     def __init__(
@@ -91,6 +134,8 @@ class Editor:
         self._is_roaming = is_roaming
         self._acks: Sequence[Ack] = ("disk", "disk", "quorum") if is_roaming else ("local", "quorum")
         self.records = EditRecords()
+        self.on_disk: dict[Edit, None] = {}
+        """This editor's edits that were acknowledged as stored on its disk."""
         self._name = name
         self._rng = rng
         self._count = 0
@@ -111,7 +156,7 @@ class Editor:
 
     def keep_pending(self) -> None:
         """Keep only pending edits that are on disk, after the process of a stored replica ended."""
-        self._pending = [edit for edit in self._pending if edit in self.records.disk]
+        self._pending = [edit for edit in self._pending if edit in self.on_disk]
 
     async def edit(self, context: Context, ends_s: float) -> None:
         """Edit a replica until `ends_s`.
@@ -124,11 +169,12 @@ class Editor:
         if self.records is not self._edits[context.guid]:
             self.records = self._edits[context.guid]
             self._pending.clear()  # these were edits of a deleted document
+        context.on_refused(self._on_refused)
         while self._cluster.now_s < ends_s:
             await asyncio.sleep(self._rng.expovariate(1 / PAUSE_S))
             action: Callable[[Context], None] = self._rng.choices(
-                (self._put, self._append, self._write, self._add, self._count_up, self._take),
-                (4, 3, 0 if self._is_roaming else 3, 2, 2, 3),
+                (self._put, self._append, self._write, self._add, self._count_up, self._take, self._drop, self._cut),
+                (4, 3, 3, 2, 2, 3, 1, 1),
             )[0]
             made = len(self._pending)
             try:
@@ -147,6 +193,11 @@ class Editor:
             if self._rng.random() < _VERSIONS:
                 await self._save_version(context)
 
+    def _on_refused(self, refusal: Refusal) -> None:
+        self.records.take_back(refusal.changes)
+        if not self._is_roaming:  # a process that is killed before its store has the refusal sends the edit again
+            self.records.take_promise(refusal)
+
     async def _flush(self, context: Context, level: Ack) -> None:
         edits = list(self._pending)
         try:
@@ -156,10 +207,12 @@ class Editor:
         except NotFound:  # the document was deleted
             raise
         except Refused as error:
-            self.records.wrong.append(f"an edit of {self._name} was refused: {error}")
+            if error.reason is not Reason.EPOCH_CONFLICT:
+                self.records.wrong.append(f"an edit of {self._name} was refused: {error}")
             return
         if level == "disk":
             self.records.disk.update(dict.fromkeys(edits))
+            self.on_disk.update(dict.fromkeys(edits))
             return
         self.records.local.update(dict.fromkeys(edits))
         if level == "quorum":
@@ -224,6 +277,18 @@ class Editor:
             self._made(Edit(_MAP, element, is_added=False))
             del context.map(_MAP)[element]
 
+    def _drop(self, context: Context) -> None:
+        if items := context.list(_LIST):
+            index = self._rng.randrange(len(items))
+            self._made(Edit(_LIST, str(items[index]), is_added=False))
+            del items[index]
+
+    def _cut(self, context: Context) -> None:
+        if words := str(context.text(_TEXT)).split(";")[:-1]:
+            index = self._rng.randrange(len(words))
+            self._made(Edit(_TEXT, words[index], is_added=False))
+            context.text(_TEXT).delete(sum(len(word) + 1 for word in words[:index]), len(words[index]) + 1)
+
     def _made(self, edit: Edit) -> Edit:
         self.records.made[edit] = None
         self._pending.append(edit)
@@ -259,6 +324,9 @@ async def judge(cluster: SimCluster, records: EditRecords, living: Collection[st
         return [
             f"the documents of the nodes differ {EQUAL_S} s after all was healed: {await _differing(cluster, living)}"
         ]
+    async with cluster.connect("demo", nodes=list(living), actor="judge") as client:
+        for late in (await client.stored_context(NAME).late_edits()).edits:
+            records.take_back(late.changes)
     has_lost = any(node.machine.has_lost_documents for node in cluster.nodes.values())
     is_whole = len(living) == len(cluster.node_ids) and not has_lost
     complaints = list(complaints_of(contents, records, records.local if is_whole else records.quorum))
@@ -321,20 +389,24 @@ def complaints_of(content: dict[str, JSON], records: EditRecords, kept: Collecti
             yield f"{edit} is there and nobody made it"
         elif count > 1:
             yield f"{edit} is there {count} times"
-        if edit._replace(is_added=False) in kept:
+        if edit in records.not_stored:
+            yield f"{edit} is there, though it was handed back as not stored"
+        if (removal := edit._replace(is_added=False)) in kept and removal not in records.handed_back:
             yield f"{edit} is there, though its end was acknowledged"
     for edit in kept:
         if _must_be_there(edit, records) and not seen[edit]:
-            yield f"{edit} was acknowledged and is not there"
+            yield f"{edit} was acknowledged and is not there, though nobody who saw it removed it"
     total = content.get(_COUNTER, 0)
     least, most = (sum(edit.kind == _COUNTER for edit in edits) for edits in (kept, records.made))
+    least -= records.uncounted
     if not isinstance(total, int | float) or not least <= total <= most:
         yield f"the counter is at {total}, and between {least} and {most} were counted"
     yield from _of_order(content)
 
 
 def _must_be_there(edit: Edit, records: EditRecords) -> bool:
-    return edit.is_added and edit.kind != _COUNTER and edit._replace(is_added=False) not in records.made
+    is_removed = edit._replace(is_added=False) in records.made
+    return edit.is_added and edit.kind != _COUNTER and not is_removed and edit not in records.handed_back
 
 
 def _of_order(content: dict[str, JSON]) -> Iterator[str]:
@@ -347,6 +419,8 @@ def _of_order(content: dict[str, JSON]) -> Iterator[str]:
         root = content.get(kind) or ""
         for element in root.split(";")[:-1] if isinstance(root, str) else root if isinstance(root, list) else ():
             name, _, number = str(element).rpartition(".")
+            if not number.isdigit():  # a garbled element, which nobody made
+                continue
             if int(number) < last.get(name, 0):
                 yield f"{element} stands behind {name}.{last[name]} in the {kind}"
             last[name] = int(number)

@@ -26,17 +26,17 @@ from tallystick.peer.v1 import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__
 from tallystick.v1 import context_pb2 as tallystick_dot_v1_dot_context__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ftallystick/peer/v1/upkeep.proto\x12\x12tallystick.peer.v1\x1a\x1dtallystick/peer/v1/peer.proto\x1a\x1btallystick/v1/context.proto\"R\n\rUpkeepRequest\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0e\n\x04trim\x18\x02 \x01(\x08H\x00\x42\x06\n\x04task\"7\n\x0bUpkeepReply\x12(\n\x07trimmed\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.NodeTrim2]\n\rUpkeepService\x12L\n\x06Upkeep\x12!.tallystick.peer.v1.UpkeepRequest\x1a\x1f.tallystick.peer.v1.UpkeepReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ftallystick/peer/v1/upkeep.proto\x12\x12tallystick.peer.v1\x1a\x1dtallystick/peer/v1/peer.proto\x1a\x1btallystick/v1/context.proto\"\x83\x01\n\rUpkeepRequest\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0e\n\x04trim\x18\x02 \x01(\x08H\x00\x12\x14\n\nlist_after\x18\x03 \x01(\x04H\x00\x12\x19\n\x0f\x64iscard_through\x18\x04 \x01(\x04H\x00\x42\x06\n\x04task\"d\n\x0bUpkeepReply\x12(\n\x07trimmed\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.NodeTrim\x12+\n\nlate_edits\x18\x02 \x03(\x0b\x32\x17.tallystick.v1.LateEdit2]\n\rUpkeepService\x12L\n\x06Upkeep\x12!.tallystick.peer.v1.UpkeepRequest\x1a\x1f.tallystick.peer.v1.UpkeepReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tallystick.peer.v1.upkeep_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_UPKEEPREQUEST']._serialized_start=115
-  _globals['_UPKEEPREQUEST']._serialized_end=197
-  _globals['_UPKEEPREPLY']._serialized_start=199
-  _globals['_UPKEEPREPLY']._serialized_end=254
-  _globals['_UPKEEPSERVICE']._serialized_start=256
-  _globals['_UPKEEPSERVICE']._serialized_end=349
+  _globals['_UPKEEPREQUEST']._serialized_start=116
+  _globals['_UPKEEPREQUEST']._serialized_end=247
+  _globals['_UPKEEPREPLY']._serialized_start=249
+  _globals['_UPKEEPREPLY']._serialized_end=349
+  _globals['_UPKEEPSERVICE']._serialized_start=351
+  _globals['_UPKEEPSERVICE']._serialized_end=444
 # @@protoc_insertion_point(module_scope)

@@ -3,8 +3,10 @@
 isort:skip_file
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 from tallystick.peer.v1 import peer_pb2 as _peer_pb2
 from tallystick.v1 import context_pb2 as _context_pb2
 import builtins as _builtins
@@ -24,8 +26,14 @@ class UpkeepRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     TRIM_FIELD_NUMBER: _builtins.int
+    LIST_AFTER_FIELD_NUMBER: _builtins.int
+    DISCARD_THROUGH_FIELD_NUMBER: _builtins.int
     trim: _builtins.bool
     """drops the update log"""
+    list_after: _builtins.int
+    """lists a page of the late edits after this number"""
+    discard_through: _builtins.int
+    """discards the late edits up to this number"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     def __init__(
@@ -33,12 +41,14 @@ class UpkeepRequest(_message.Message):
         *,
         id: _peer_pb2.ContextId | None = ...,
         trim: _builtins.bool = ...,
+        list_after: _builtins.int = ...,
+        discard_through: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "task", b"task", "trim", b"trim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["discard_through", b"discard_through", "id", b"id", "list_after", b"list_after", "task", b"task", "trim", b"trim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "task", b"task", "trim", b"trim"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["discard_through", b"discard_through", "id", b"id", "list_after", b"list_after", "task", b"task", "trim", b"trim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_task: _TypeAlias = _typing.Literal["trim"]  # noqa: Y015
+    _WhichOneofReturnType_task: _TypeAlias = _typing.Literal["trim", "list_after", "discard_through"]  # noqa: Y015
     _WhichOneofArgType_task: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_task) -> _WhichOneofReturnType_task | None: ...
 
@@ -49,16 +59,20 @@ class UpkeepReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRIMMED_FIELD_NUMBER: _builtins.int
+    LATE_EDITS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def trimmed(self) -> _context_pb2.NodeTrim: ...
+    @_builtins.property
+    def late_edits(self) -> _containers.RepeatedCompositeFieldContainer[_context_pb2.LateEdit]: ...
     def __init__(
         self,
         *,
         trimmed: _context_pb2.NodeTrim | None = ...,
+        late_edits: _abc.Iterable[_context_pb2.LateEdit] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trimmed", b"trimmed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["trimmed", b"trimmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["late_edits", b"late_edits", "trimmed", b"trimmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -244,6 +244,7 @@ class Merge(_message.Message):
     NOW_UNIX_MS_FIELD_NUMBER: _builtins.int
     CARRY_OVER_FIELD_NUMBER: _builtins.int
     TAKES_SUBDOCUMENTS_FIELD_NUMBER: _builtins.int
+    EXACTLY_FROM_EPOCH_FIELD_NUMBER: _builtins.int
     origin: Global___Origin.ValueType
     update: _builtins.bytes
     staged: _builtins.int
@@ -255,6 +256,8 @@ class Merge(_message.Message):
     """the update belongs to the generation before `id.epoch`"""
     takes_subdocuments: _builtins.bool
     """all nodes accept them"""
+    exactly_from_epoch: _builtins.int
+    """If set, the update belongs to this earlier generation, and is converted only if every node gets the same result."""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     @_builtins.property
@@ -283,10 +286,11 @@ class Merge(_message.Message):
         now_unix_ms: _builtins.int = ...,
         carry_over: _builtins.bool = ...,
         takes_subdocuments: _builtins.bool = ...,
+        exactly_from_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["edit", b"edit", "from", b"from", "id", b"id", "staged", b"staged", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["carry_over", b"carry_over", "edit", b"edit", "edits", b"edits", "from", b"from", "id", b"id", "now_unix_ms", b"now_unix_ms", "origin", b"origin", "schema", b"schema", "staged", b"staged", "takes_subdocuments", b"takes_subdocuments", "update", b"update", "web_writers", b"web_writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["carry_over", b"carry_over", "edit", b"edit", "edits", b"edits", "exactly_from_epoch", b"exactly_from_epoch", "from", b"from", "id", b"id", "now_unix_ms", b"now_unix_ms", "origin", b"origin", "schema", b"schema", "staged", b"staged", "takes_subdocuments", b"takes_subdocuments", "update", b"update", "web_writers", b"web_writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_from: _TypeAlias = _typing.Literal["update", "staged"]  # noqa: Y015
     _WhichOneofArgType_from: _TypeAlias = _typing.Literal["from", b"from"]  # noqa: Y015
@@ -308,6 +312,7 @@ class Merged(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     DELETES_DIGEST_FIELD_NUMBER: _builtins.int
     IS_PREPARATION_FIELD_NUMBER: _builtins.int
+    IS_UNCONVERTED_FIELD_NUMBER: _builtins.int
     is_novel: _builtins.bool
     """false: the update was already known, and nothing was stored"""
     number: _builtins.int
@@ -326,6 +331,8 @@ class Merged(_message.Message):
     """as in Cursor; set for a document's last merge in a batch, if cheap to compute"""
     is_preparation: _builtins.bool
     """ORIGIN_WEB: an edit of the node was merged instead; send the update again"""
+    is_unconverted: _builtins.bool
+    """with `exactly_from_epoch`: the update was not merged"""
     @_builtins.property
     def edit(self) -> _context_pb2.Edit:
         """as stored"""
@@ -347,10 +354,11 @@ class Merged(_message.Message):
         log: _builtins.bytes = ...,
         deletes_digest: _builtins.bytes = ...,
         is_preparation: _builtins.bool = ...,
+        is_unconverted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["edit", b"edit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_digest", b"deletes_digest", "edit", b"edit", "is_novel", b"is_novel", "is_preparation", b"is_preparation", "lacks_state_vector", b"lacks_state_vector", "log", b"log", "number", b"number", "state_vector", b"state_vector", "update", b"update", "web_writers", b"web_writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_digest", b"deletes_digest", "edit", b"edit", "is_novel", b"is_novel", "is_preparation", b"is_preparation", "is_unconverted", b"is_unconverted", "lacks_state_vector", b"lacks_state_vector", "log", b"log", "number", b"number", "state_vector", b"state_vector", "update", b"update", "web_writers", b"web_writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -712,15 +720,19 @@ class Forget(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     GUID_FIELD_NUMBER: _builtins.int
+    IS_DELETED_FIELD_NUMBER: _builtins.int
     guid: _builtins.bytes
+    is_deleted: _builtins.bool
+    """the context is gone, not just this copy: its seals and late edits go too"""
     def __init__(
         self,
         *,
         guid: _builtins.bytes = ...,
+        is_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["guid", b"guid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["guid", b"guid", "is_deleted", b"is_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -734,8 +746,11 @@ class Rebuild(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     MAY_RENUMBER_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
     may_renumber: _builtins.bool
     """every node can convert late updates for a base that is made by renumbering"""
+    is_exact: _builtins.bool
+    """every node keeps aside what it cannot convert exactly, if the base says so"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     def __init__(
@@ -743,10 +758,11 @@ class Rebuild(_message.Message):
         *,
         id: _peer_pb2.ContextId | None = ...,
         may_renumber: _builtins.bool = ...,
+        is_exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "may_renumber", b"may_renumber"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_exact", b"is_exact", "may_renumber", b"may_renumber"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -763,12 +779,14 @@ class StartEpoch(_message.Message):
     NOW_UNIX_MS_FIELD_NUMBER: _builtins.int
     WRITER_FIELD_NUMBER: _builtins.int
     SCHEMA_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
     base: _builtins.bytes
     now_unix_ms: _builtins.int
     writer: _builtins.int
     """an unused writer id for the edits carried over"""
     schema: _builtins.bytes
     """the context's schema; violations by those edits are flagged"""
+    node_id: _builtins.str
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId:
         """the new generation"""
@@ -781,10 +799,11 @@ class StartEpoch(_message.Message):
         now_unix_ms: _builtins.int = ...,
         writer: _builtins.int = ...,
         schema: _builtins.bytes = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "id", b"id", "now_unix_ms", b"now_unix_ms", "schema", b"schema", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "id", b"id", "node_id", b"node_id", "now_unix_ms", b"now_unix_ms", "schema", b"schema", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -910,8 +929,11 @@ class Done(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     MERGED_FIELD_NUMBER: _builtins.int
+    KEPT_ASIDE_FIELD_NUMBER: _builtins.int
     changed: _builtins.bool
     more: _builtins.bool
+    kept_aside: _builtins.int
+    """StartEpoch: edits that were not converted"""
     @_builtins.property
     def merged(self) -> Global___Merged: ...
     def __init__(
@@ -920,10 +942,11 @@ class Done(_message.Message):
         changed: _builtins.bool = ...,
         more: _builtins.bool = ...,
         merged: Global___Merged | None = ...,
+        kept_aside: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["merged", b"merged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "merged", b"merged", "more", b"more"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "kept_aside", b"kept_aside", "merged", b"merged", "more", b"more"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

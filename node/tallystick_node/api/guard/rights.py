@@ -278,6 +278,8 @@ RIGHTS: Final[Mapping[str, Row]] = {
         VerifyContexts=_whole(READ),
         CompactContext=_context(MANAGE),
         TrimContext=_context(MANAGE),
+        ListLateEdits=_context(READ),
+        DiscardLateEdits=_context(MANAGE),
     ),
     **_rows(
         "PayloadService",

@@ -6,7 +6,7 @@
 | `content.py` | `show`, `set`, `blame`, `who` |
 | `history.py` | `log`, `overlaps`, `versions`, `save`, `restore` |
 | `tasks.py` | `claims`, `release`, `reopen` |
-| `maintenance.py` | `verify`, `trim`, `compact` |
+| `maintenance.py` | `verify`, `trim`, `compact`, `late-edits` |
 
 Only `set` and the commands for tasks use a local replica; the others send requests. Update numbers, sizes and histories
 are those of the node that answers; `-e` selects one.

@@ -1,15 +1,16 @@
-"""`tallystick context verify | trim | compact`."""
+"""`tallystick context verify | trim | compact | late-edits`."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Sequence
 from typing import Final
 
 import click
 
 from tallystick._printable import printable
-from tallystick.contexts import Verified
+from tallystick.contexts import LateEdit, Verified
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME, complete_context
@@ -24,7 +25,7 @@ _NAMED: Final = 10
 @click.command()
 @click.argument("name", metavar="[CONTEXT]", default="", shell_complete=complete_context)
 @click.option("--all", "everywhere", is_flag=True, help="Compare the contexts of all namespaces.")
-@click.option("--deep", is_flag=True, help="Compare the content: read and hash each document.")
+@click.option("--deep", is_flag=True, help="Read and hash the content of each document, however many there are.")
 @connection_options
 def verify(connection: Connection, name: str, everywhere: bool, deep: bool) -> None:
     """Check that all voters store the same documents.
@@ -131,6 +132,42 @@ async def _trim(connection: Connection, name: str) -> None:
     _check_answered([node.node_id for node in nodes if node.error])
 
 
+@click.command("late-edits")
+@NAME
+@click.option("--discard", is_flag=True, help="Delete the edits from the nodes after showing them.")
+@connection_options
+def late_edits(connection: Connection, name: str, discard: bool) -> None:
+    """Show the edits that nodes kept aside at a compaction, because they could not convert them."""
+    asyncio.run(_late_edits(connection, name, discard=discard))
+
+
+async def _late_edits(connection: Connection, name: str, *, discard: bool) -> None:
+    async with connection.open() as client:
+        stored = client.stored_context(name)
+        found = await stored.late_edits()
+        for edit in found.edits:
+            _show_late_edit(edit, as_json=connection.as_json)
+        if not found.edits and not found.unanswered and not connection.as_json:
+            click.echo(printable(f"no node keeps late edits of {name}"))
+        if discard:
+            await stored.discard_late_edits(found.edits)
+    _check_answered(found.unanswered)
+
+
+def _show_late_edit(edit: LateEdit, *, as_json: bool) -> None:
+    """Print an edit with its whole values, since this may be their only copy."""
+    changes = [fields(change, author=None) for change in edit.changes]
+    record = fields(edit, changes=None)
+    if as_json:
+        write_json({**record, "changes": changes})
+        return
+    author = " ".join(filter(None, (edit.actor, edit.cause and f"({edit.cause})")))
+    click.echo(printable(f"node {edit.node_id}, epoch {edit.epoch}, {record['time']}: {author}"))
+    for change in edit.changes:
+        value = json.dumps(change.old if change.kind in ("delete", "remove") else change.new, ensure_ascii=False)
+        click.echo(printable(f"  {change.kind} {change.path} {value}"))
+
+
 def _check_answered(silent: Sequence[str]) -> None:
     if silent:
         raise CliError(
@@ -138,4 +175,4 @@ def _check_answered(silent: Sequence[str]) -> None:
         )
 
 
-COMMANDS: Final = (verify, trim, compact)
+COMMANDS: Final = (verify, trim, compact, late_edits)

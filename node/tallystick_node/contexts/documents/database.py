@@ -7,13 +7,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from tallystick.v1 import context_pb2
-from tallystick_node.contexts.documents.sql_schema import open_sql
+from tallystick_node.contexts.documents.sql_schema import FORMAT, UPGRADE, open_sql
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.storage.checksums import Column, row_sum
 from tallystick_node.storage.sqlite import SqliteConnection, Value
@@ -21,6 +21,7 @@ from tallystick_node.storage.sqlite import SqliteConnection, Value
 LAST_NUMBER: Final = 2**32 - 1
 """Highest number in the update log of a document."""
 _NUMBER_BITS: Final = 32
+_LAST_INTEGER: Final = 2**63 - 1
 
 
 class RowDamagedError(Exception):
@@ -354,8 +355,8 @@ class DocumentDatabase:
 
     def turns(self, life: int, writer: int) -> int:
         """Return how many updates of a writer were converted from the previous epoch."""
-        row = self._sql.row("SELECT count(*) FROM carried WHERE life = ? AND writer = ?", (life, writer))
-        return int(row[0]) if row else 0
+        row = self._sql.row("SELECT max(turn) FROM carried WHERE life = ? AND writer = ?", (life, writer))
+        return int(row[0] or 0) if row else 0
 
     def carried(self, life: int, writer: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield a writer's updates of the previous epoch and the converted ones, in order. Raises RowDamaged."""
@@ -366,6 +367,63 @@ class DocumentDatabase:
         ):
             _check(row[5], *row[:5])
             yield row[3], row[4]
+
+    # Seals and late edits. They belong to a guid, and outlive its epochs.
+
+    def put_seal(self, ended: ContextId, vector: bytes, deletes: bytes | None, kept: int) -> None:
+        """Store the state vector and deletions with which an epoch ended, and keep those of the last `kept` epochs."""
+        self._upgrade()
+        columns = (ended.guid, ended.epoch, vector, deletes)
+        self._write("INSERT OR REPLACE INTO seals VALUES (?, ?, ?, ?, ?)", (*columns, row_sum(*columns)))
+        self._write("DELETE FROM seals WHERE guid = ? AND epoch <= ?", (ended.guid, ended.epoch - kept))
+
+    def seal(self, ended: ContextId) -> tuple[bytes, bytes | None] | None:
+        """Return the state vector and deletions with which an epoch ended; None if they are missing or damaged."""
+        if self._sql.format < FORMAT:
+            return None
+        select = "SELECT guid, epoch, vector, deletes, sum FROM seals WHERE guid = ? AND epoch = ?"
+        row = self._sql.row(select, (ended.guid, ended.epoch))
+        return (row[2], row[3]) if row is not None and row_sum(*row[:4]) == row[4] else None
+
+    def add_late_edits(self, guid: bytes, edits: Iterable[context_pb2.LateEdit], kept: int) -> None:
+        """Store late edits of a document, and keep its newest `kept`."""
+        self._upgrade()
+        for edit in edits:
+            body = edit.SerializeToString()
+            self._write("INSERT INTO late_edits (guid, edit, sum) VALUES (?, ?, ?)", (guid, body, row_sum(guid, body)))
+        select = "SELECT number FROM late_edits WHERE guid = ? ORDER BY number DESC LIMIT 1 OFFSET ?"
+        if (row := self._sql.row(select, (guid, kept))) is not None:
+            self.discard_late_edits(guid, row[0])
+
+    def late_edits(self, guid: bytes, after: int, page_bytes: int) -> list[context_pb2.LateEdit]:
+        """Return the late edits after a number, until they have `page_bytes`. Damaged ones have no changes."""
+        found: list[context_pb2.LateEdit] = []
+        select = "SELECT number, edit, sum FROM late_edits WHERE guid = ? AND number > ? ORDER BY number LIMIT 1"
+        while page_bytes > 0 and self._sql.format == FORMAT:
+            row = self._sql.row(select, (guid, min(found[-1].number if found else after, _LAST_INTEGER)))
+            if row is None:
+                break
+            is_whole = row_sum(guid, row[1]) == row[2]
+            found.append(context_pb2.LateEdit.FromString(row[1]) if is_whole else context_pb2.LateEdit(cause="damaged"))
+            found[-1].number = row[0]
+            page_bytes -= len(row[1])
+        return found
+
+    def discard_late_edits(self, guid: bytes, through: int) -> None:
+        """Delete the late edits of a document up to a number."""
+        if self._sql.format == FORMAT:
+            self._write("DELETE FROM late_edits WHERE guid = ? AND number <= ?", (guid, min(through, _LAST_INTEGER)))
+
+    def end_context(self, guid: bytes) -> None:
+        """Delete the seals and late edits of a context that was deleted."""
+        if self._sql.format == FORMAT:
+            self._write("DELETE FROM seals WHERE guid = ?", (guid,))
+            self._write("DELETE FROM late_edits WHERE guid = ?", (guid,))
+
+    def _upgrade(self) -> None:
+        if self._sql.format < FORMAT:
+            for statement in UPGRADE:
+                self._write(statement, ())
 
 
 def _place(life: int, number: int) -> int:

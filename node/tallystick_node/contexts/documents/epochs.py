@@ -6,10 +6,10 @@ it became read-only.
 - The base of an epoch holds the content as insertions of writer 1, and records the seal (`seal.py`).
 - The old state at the seal is stored with the base, to convert updates that arrive late (`late_updates.py`).
 - A node that had updates beyond the seal converts them itself, as if their authors had sent them now. They are not
-  duplicated if other nodes had them too, or if clients send them again. But updates that depend on late edits of
-  others, or contain edits of several authors, get a new writer id, and appear twice if another node had them too.
-- A node that lacked updates of the seal cannot convert: it answers late updates with BEHIND, and another node converts
-  them. Its own updates beyond the seal all get a new writer id.
+  duplicated if other nodes had them too, or if clients send them again.
+- It cannot do that for updates that depend on late edits of others or contain edits of several authors, nor for any if
+  it lacked updates of the seal. It keeps those aside (`kept_aside.py`). If the base is not exact, they are replayed
+  under a new writer id instead, and appear twice if another node had them too.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 from tallystick.errors import TallystickError, Unavailable
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
+from tallystick_node.contexts.documents import kept_aside
 from tallystick_node.contexts.documents.content_edits import copy_roots
 from tallystick_node.contexts.documents.crdt import Crdt, call_pycrdt
 from tallystick_node.contexts.documents.database import DocumentDatabase
@@ -24,10 +25,19 @@ from tallystick_node.contexts.documents.document_cache import DocumentCache, Loa
 from tallystick_node.contexts.documents.late_updates import LateUpdates
 from tallystick_node.contexts.documents.merge import UpdateMerger
 from tallystick_node.contexts.documents.replay import replay
-from tallystick_node.contexts.documents.seal import SplitDocument, UpdateAfterSeal, mark, split_at_seal
+from tallystick_node.contexts.documents.seal import (
+    Sealed,
+    SplitDocument,
+    UpdateAfterSeal,
+    mark,
+    sealed_of,
+    split_at_seal,
+)
 from tallystick_node.contexts.documents.to_json import check_readable, render
 from tallystick_node.contexts.ids import ContextId
-from tallystick_node.contexts.limits import BASE_WRITER, RENUMBERED_BYTES
+from tallystick_node.contexts.limits import BASE_WRITER, LATE_EDITS_KEPT, RENUMBERED_BYTES, SEALS_KEPT
+from tallystick_node.contexts.updates import delete_sets as deletions
+from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.contexts.updates.renumbering import Renumbering
 from tallystick_node.contexts.updates.validation import UpdateSender, validate_update
 
@@ -41,11 +51,12 @@ class Epochs:
         self._merger = merger
         self._late = late
 
-    def rebuild(self, document: ContextId, *, may_renumber: bool) -> bytes:
+    def rebuild(self, document: ContextId, *, may_renumber: bool, is_exact: bool) -> bytes:
         """Return the content as one new update of writer 1.
 
         Args:
             may_renumber: every node converts late updates by `Renumbering` if the base says so.
+            is_exact: every node keeps aside what it cannot convert exactly if the base says so.
 
         Raises:
             Conflict, Unavailable: as `DocumentCache.open`.
@@ -55,7 +66,7 @@ class Epochs:
         loaded = self._library.open(document)
         check_readable(loaded.crdt)
         made, digest = (_renumber(loaded.crdt) if may_renumber else None) or _copy(loaded.crdt)
-        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest)
+        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest, is_exact=is_exact)
         base = made.encode()
         made.close()
         return base
@@ -80,17 +91,50 @@ class Epochs:
                 return worker_pb2.Done(changed=merged.is_novel)
             return worker_pb2.Done()
         validate_update(start.base, {}, origin=UpdateSender.SEED)
+        return self._move(before, start)
+
+    def _move(self, before: LoadedDocument, start: worker_pb2.StartEpoch) -> worker_pb2.Done:
+        """Replace a document by the base of a later epoch, and convert or keep aside what the base lacks."""
+        document, ended, sealed = ContextId.of(start.id), before.id.epoch, sealed_of(start.base)
+        is_exact = sealed.deletes_digest is not None
         # A base records the seal of the epoch right before it; for older epochs it is unknown what lies beyond.
-        is_next = before.id.epoch == document.epoch - 1
-        beyond = split_at_seal(self._rows, before, start.base) if is_next else SplitDocument(b"", b"", ())
+        is_next = ended == document.epoch - 1
+        beyond = SplitDocument(b"", b"", (), is_start_beyond=True)
+        if is_next:
+            beyond = split_at_seal(self._rows, before, sealed, start.node_id)
+        aside = kept_aside.describe_own(self._rows, before, start.node_id) if is_exact and not is_next else []
+        if is_exact and beyond.is_start_beyond and (state := kept_aside.history_start(self._rows, before)):
+            aside = [*kept_aside.describe_differences(start.base, state), *aside]
         self._library.delete(document.guid)
         loaded = self._library.create(document, before.row.number)
         self._rows.put_epoch(loaded.row.life, beyond.old_state, start.base)
+        edit = context_pb2.Edit(writer=BASE_WRITER)
         self._merger.merge(loaded, start.base, UpdateSender.SEED, edit, start.now_unix_ms)
         done = worker_pb2.Done(changed=True)
+        if is_exact:
+            self._store_seal(document, sealed, beyond.old_state)
         if beyond.later:
-            done.merged.CopyFrom(self._carry_own(start, beyond))
+            merged, left = self._carry_own(start, beyond, is_exact=is_exact)
+            done.merged.CopyFrom(merged)
+            aside += kept_aside.describe(beyond.state, beyond.later, left) if left else ()
+        for late in aside:
+            late.epoch = ended
+        if aside:
+            self._rows.add_late_edits(document.guid, aside, LATE_EDITS_KEPT)
+        done.kept_aside = len(aside)
         return done
+
+    def _store_seal(self, document: ContextId, sealed: Sealed, old_state: bytes) -> None:
+        """Remember what the previous epoch ended with, to recognize its edits when clients send them again."""
+        deletes = sealed.deletes
+        if deletes is None and old_state:
+            old = Crdt()
+            old.apply_all((old_state,))
+            deletes = old.deletes()
+            old.close()
+        encoded = None if deletes is None else deletions.encode(deletes)
+        ended = ContextId(document.guid, document.epoch - 1)
+        self._rows.put_seal(ended, state_vectors.encode(sealed.vector), encoded, SEALS_KEPT)
 
     def _find_or_delete(self, guid: bytes) -> LoadedDocument | None:
         try:
@@ -99,37 +143,50 @@ class Epochs:
             self._library.delete(guid)
             return None
 
-    def _carry_own(self, start: worker_pb2.StartEpoch, beyond: SplitDocument) -> worker_pb2.Merged:
-        """Convert this node's updates beyond the seal; return the last result that changed the document. It has an
-        update only if it is the only one."""
+    def _carry_own(
+        self, start: worker_pb2.StartEpoch, beyond: SplitDocument, *, is_exact: bool
+    ) -> tuple[worker_pb2.Merged, list[int]]:
+        """Convert this node's updates beyond the seal.
+
+        Returns:
+            The last result that changed the document, which has an update only if it is the only one; and the indexes
+            of the updates that were not converted.
+        """
         found: list[worker_pb2.Merged] = []
-        old_updates, made_updates, left = [beyond.state], [start.base], list[bytes]()
-        for late in beyond.later:
-            carried = self._carry_late(late, start) if beyond.old_state else None
+        old_updates, made_updates, left = [beyond.state], [start.base], list[int]()
+        for index, late in enumerate(beyond.later):
+            carried = self._carry_late(late, start, is_exact=is_exact) if beyond.old_state else None
             if carried is None:
-                left.append(late.update)
+                left.append(index)
                 continue
             old_updates.append(late.update)
             if carried.is_novel:
                 made_updates.append(carried.update)
                 found.append(carried)
-        if left:
-            found.append(self._carry_remaining(start, old_updates, made_updates, left))
+        if left and not is_exact:
+            remaining, left = [beyond.later[index].update for index in left], []
+            found.append(self._carry_remaining(start, old_updates, made_updates, remaining))
         novel = [merged for merged in found if merged.is_novel]
         if len(novel) > 1:
             novel[-1].update = b""
-        return novel[-1] if novel else worker_pb2.Merged()
+        return novel[-1] if novel else worker_pb2.Merged(), left
 
-    def _carry_late(self, late: UpdateAfterSeal, start: worker_pb2.StartEpoch) -> worker_pb2.Merged | None:
+    def _carry_late(
+        self, late: UpdateAfterSeal, start: worker_pb2.StartEpoch, *, is_exact: bool
+    ) -> worker_pb2.Merged | None:
         """Convert an update as if its author sent it now; None if it needs others' edits or cannot be converted."""
         if late.edit is None or not late.edit.writer:
             return None
         loaded = self._library.open(ContextId.of(start.id))
+        rest = (late.edit, start.now_unix_ms, start.schema)
         try:
-            carried = self._late.merge(loaded, late.update, late.edit, start.now_unix_ms, start.schema, may_clash=True)
+            if is_exact:
+                carried = self._late.merge_exactly(loaded, late.update, start.id.epoch - 1, *rest, may_clash=True)
+            else:
+                carried = self._late.merge(loaded, late.update, *rest, may_clash=True)
         except TallystickError:
             return None
-        return None if carried.lacks_state_vector else carried
+        return None if carried.lacks_state_vector or carried.is_unconverted else carried
 
     def _carry_remaining(
         self, start: worker_pb2.StartEpoch, old_updates: list[bytes], made_updates: list[bytes], left: list[bytes]

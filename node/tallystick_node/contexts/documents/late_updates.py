@@ -8,10 +8,14 @@ the same content. The base of an epoch says which of two methods they use:
   version below 6, or from a document that was too large to renumber.
 
 Both depend on the writer's earlier updates, which are therefore stored.
+
+`merge_exactly` uses only `Renumbering`, and only for updates that depend on nothing but the seal and their writer's
+earlier ones. It leaves all others to their author, unless the seal contains them already. `merge` serves older clients.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
@@ -23,9 +27,10 @@ from tallystick_node.contexts.documents.database import DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument
 from tallystick_node.contexts.documents.merge import UpdateMerger
 from tallystick_node.contexts.documents.replay import replay
-from tallystick_node.contexts.documents.seal import sealed_of
+from tallystick_node.contexts.documents.seal import Sealed, sealed_of
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import CARRIED_UPDATES, CONVERTER_IDLE_S
+from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.contexts.updates.decode import decode
 from tallystick_node.contexts.updates.delete_sets import Deletes
@@ -108,12 +113,73 @@ class LateUpdates:
         self._merger = merger
         self._clock = clock
         self._last: _Converter | None = None
+        self._last_seal: tuple[tuple[ContextId, int], Sealed | None] | None = None
+        self._unable: tuple[ContextId, int] | None = None  # the last document that `Renumbering` can't serve here
         self._used_s = 0.0
 
     def shrink(self) -> None:
         """Free the converter if it has not been used for `CONVERTER_IDLE_S`."""
-        if self._last is not None and self._clock() - self._used_s > CONVERTER_IDLE_S:
-            self._last = None
+        if (self._last or self._last_seal) and self._clock() - self._used_s > CONVERTER_IDLE_S:
+            self._last = self._last_seal = None
+
+    def merge_exactly(
+        self,
+        loaded: LoadedDocument,
+        update: bytes,
+        epoch: int,
+        edit: context_pb2.Edit,
+        now_unix_ms: int,
+        schema: bytes = b"",
+        *,
+        may_clash: bool = False,
+    ) -> worker_pb2.Merged:
+        """Convert and merge an update of an earlier epoch, if every node that does so gets the same result.
+
+        Otherwise nothing changes, and the result `is_unconverted`. Raises as `UpdateMerger.merge`.
+        """
+        self._used_s = self._clock()
+        if self._is_sealed(loaded, update, epoch):
+            return self._merger.merge(loaded, _NO_UPDATE, UpdateSender.CLIENT, edit, now_unix_ms)
+        if epoch == loaded.id.epoch - 1 and self._can_renumber(loaded, edit.writer):
+            merged = self.merge(loaded, update, edit, now_unix_ms, schema, may_clash=may_clash)
+            if not merged.lacks_state_vector:
+                return merged
+        return worker_pb2.Merged(number=loaded.row.number, is_unconverted=True)
+
+    def _can_renumber(self, loaded: LoadedDocument, writer: int) -> bool:
+        row = (loaded.id, loaded.row.life)
+        if self._unable == row or self._rows.turns(loaded.row.life, writer) >= CARRIED_UPDATES:
+            return False
+        if self._last is not None and self._last.row == row:
+            return isinstance(self._last.method, _Renumbered)
+        old_state, base = self._rows.epoch(loaded.row.life) or (b"", b"")
+        if old_state and sealed_of(base).renumbering is not None:
+            with contextlib.suppress(Unavailable):
+                self._last = self._converter(loaded, writer)
+                return True
+        self._unable = row
+        return False
+
+    def _is_sealed(self, loaded: LoadedDocument, update: bytes, epoch: int) -> bool:
+        """Return whether an epoch is known to have had all of an update when it ended."""
+        key = (loaded.id, epoch)
+        if self._last_seal is None or self._last_seal[0] != key or self._last_seal[1] is None:
+            self._last_seal = key, self._seal_of(loaded, epoch)
+        sealed = self._last_seal[1]
+        if sealed is None:
+            return False
+        decoded = decode(update)
+        ends = {writer: ranges[-1][1] for writer, ranges in decoded.ranges.items()}
+        has_deletes = not deletions.subtract(decoded.deletes, sealed.deletes or {})
+        return has_deletes and state_vectors.includes(sealed.vector, ends)
+
+    def _seal_of(self, loaded: LoadedDocument, epoch: int) -> Sealed | None:
+        stored = self._rows.seal(ContextId(loaded.id.guid, epoch))
+        if stored is not None:
+            vector, deletes = stored
+            return Sealed(state_vectors.decode(vector), None if deletes is None else deletions.decode(deletes), None)
+        started = self._rows.epoch(loaded.row.life) if epoch == loaded.id.epoch - 1 else None
+        return None if started is None else sealed_of(started[1])
 
     def merge(
         self,

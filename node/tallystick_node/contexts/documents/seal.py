@@ -1,7 +1,9 @@
 """Records in the base of an epoch the state it was made from (the *seal*), and finds updates beyond it.
 
 - The seal is stored in the reserved root: a state vector and the deletions. Deletions larger than
-  `SEALED_DELETES_BYTES` are omitted; then deletions beyond the seal are lost.
+  `SEALED_DELETES_BYTES` are omitted.
+- From peer version 7 on, a base is *exact*: it also has a digest of the deletions, and every node keeps aside what it
+  cannot convert exactly. Without it, deletions beyond a seal that omits them are lost.
 - A base that was made by `Renumbering` records its digest too. All nodes convert late updates by that method then.
 - An update is beyond the seal if it has ids that are not in it, or if it only deletes, and the seal lacks a deletion.
 - This node knows the content at the seal only if the updates within it are complete.
@@ -30,6 +32,7 @@ SEALED_DELETES_BYTES: Final = 8 * 1024
 _VECTOR: Final = "sealed"
 _DELETES: Final = "sealed_deletes"
 _RENUMBERING: Final = "sealed_ids"
+_DELETES_DIGEST: Final = "sealed_deletes_digest"
 """Keys in the reserved root."""
 
 
@@ -41,6 +44,16 @@ class Sealed(NamedTuple):
     """None: not recorded."""
     renumbering: bytes | None
     """`Renumbering.digest`; None: the base is a copy that pycrdt made."""
+    deletes_digest: bytes | None = None
+    """None: the base is not exact."""
+
+    def is_state_of(self, crdt: Crdt) -> bool:
+        """Whether a document is the one that was sealed, as far as the seal tells."""
+        if crdt.vector() != self.vector:
+            return False
+        if self.deletes_digest is not None:
+            return state_vectors.deletes_digest(crdt.deletes()) == self.deletes_digest
+        return self.deletes in (None, crdt.deletes())
 
 
 class UpdateAfterSeal(NamedTuple):
@@ -60,9 +73,13 @@ class SplitDocument(NamedTuple):
     """The updates within the seal; empty if there are no others."""
     later: tuple[UpdateAfterSeal, ...]
     """The updates beyond the seal, in the order in which they were merged."""
+    is_start_beyond: bool = False
+    """Whether the state with which the history starts may have edits beyond the seal."""
 
 
-def mark(crdt: Crdt, vector: Mapping[int, int], deletes: Deletes, renumbering: bytes | None) -> None:
+def mark(
+    crdt: Crdt, vector: Mapping[int, int], deletes: Deletes, renumbering: bytes | None, *, is_exact: bool = False
+) -> None:
     """Record the seal in a base, in place of the previous one. May raise any exception of pycrdt."""
     marks: Map[object] = crdt.doc.get(RESERVED_ROOT, type=Map)
     encoded = deletions.encode(deletes)
@@ -70,6 +87,7 @@ def mark(crdt: Crdt, vector: Mapping[int, int], deletes: Deletes, renumbering: b
         (_VECTOR, state_vectors.encode(vector)),
         (_DELETES, encoded if len(encoded) <= SEALED_DELETES_BYTES else None),
         (_RENUMBERING, renumbering),
+        (_DELETES_DIGEST, state_vectors.deletes_digest(deletes) if is_exact else None),
     ):
         if value is not None:
             marks[key] = value
@@ -92,32 +110,50 @@ def seal_in(crdt: Crdt) -> Sealed:
         {} if vector is None else state_vectors.decode(vector),
         None if deletes is None else deletions.decode(deletes),
         _bytes_at(marks, _RENUMBERING),
+        _bytes_at(marks, _DELETES_DIGEST),
     )
 
 
-def split_at_seal(rows: DocumentDatabase, before: LoadedDocument, base: bytes) -> SplitDocument:
+def split_at_seal(rows: DocumentDatabase, before: LoadedDocument, sealed: Sealed, node_id: str) -> SplitDocument:
     """Split a loaded document at the seal of the next epoch. Raises RowDamaged, CrdtError."""
-    sealed = sealed_of(base)
-    if before.vector == sealed.vector and sealed.deletes in (None, before.crdt.deletes()):
+    if sealed.is_state_of(before.crdt):
         return SplitDocument(before.crdt.encode(), b"", ())
+    split = _split(rows, before, sealed, None)
+    if split.old_state or sealed.deletes is not None or sealed.deletes_digest is None:
+        return split
+    # The seal omits its deletions, and this node has others: any deletion of its own clients may be beyond it.
+    return _split(rows, before, sealed, node_id)
+
+
+def _split(rows: DocumentDatabase, before: LoadedDocument, sealed: Sealed, doubted_node: str | None) -> SplitDocument:
     within = Crdt()
     later: list[UpdateAfterSeal] = []
     row = before.row
     if (found := rows.state(row.life, row.base_number)) is not None:
         within.apply_all((found[1],))
+    is_start_beyond = found is not None and (doubted_node is not None or not _is_inside(within, sealed))
     several = False
     for entry in rows.entries(row.life, row.base_number, row.number):
         if entry.data is None:
             several = True
             continue
-        if _is_within(entry.data, sealed):
+        edit = _edit_of(entry)
+        is_doubted = edit.node_id == doubted_node and edit.clock == edit.end_clock
+        if _is_within(entry.data, sealed) and not is_doubted:
             within.apply_all((entry.data,))
         else:
-            later.append(UpdateAfterSeal(entry.data, None if several else _edit_of(entry)))
+            later.append(UpdateAfterSeal(entry.data, None if several else edit))
         several = False
     state = within.encode()
-    is_all = within.vector() == sealed.vector and sealed.deletes in (None, within.deletes())
-    return SplitDocument(state if is_all else b"", b"" if not later else state, tuple(later))
+    is_all = sealed.is_state_of(within)
+    return SplitDocument(
+        state if is_all else b"", state if later else b"", tuple(later), is_start_beyond and not is_all
+    )
+
+
+def _is_inside(crdt: Crdt, sealed: Sealed) -> bool:
+    has_more_deletes = sealed.deletes is not None and deletions.subtract(crdt.deletes(), sealed.deletes)
+    return state_vectors.includes(sealed.vector, crdt.vector()) and not has_more_deletes
 
 
 def _edit_of(entry: Entry) -> context_pb2.Edit:

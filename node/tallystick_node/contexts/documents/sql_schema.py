@@ -1,6 +1,7 @@
 """Tables of `contexts.db`.
 
-- `PRAGMA user_version` is the format. A newer one is refused; every change of the tables increases it.
+- `PRAGMA user_version` is the format. A newer one is refused; every change of the tables increases it. Format 2
+  adds `seals` and `late_edits`. A database gets it when they are first written, which is after all nodes are upgraded.
 - Each commit is synced to disk.
 - Each row has a checksum of its other columns. A mismatch affects one document; an error of SQLite affects all of them.
 - `life` identifies a stored document in one epoch. A document that is deleted and stored again gets a new one.
@@ -15,7 +16,8 @@ from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 from tallystick_node.storage.sqlite import SqliteConnection, close_on_error
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+_FIRST_FORMAT: Final = 1
 FILE_NAME: Final = "contexts.db"
 
 _LOOK_AT_ALL_BYTES: Final = 16 * 1024 * 1024
@@ -65,6 +67,19 @@ _TABLES: Final = (
         second_clock INTEGER NOT NULL, sum INTEGER NOT NULL, PRIMARY KEY (place, turn)) STRICT""",
 )
 
+_LATE_TABLES: Final = (
+    # epoch: the one that ended. deletes: NULL if this node does not know them.
+    """CREATE TABLE seals (
+        guid BLOB NOT NULL, epoch INTEGER NOT NULL, vector BLOB NOT NULL, deletes BLOB, sum INTEGER NOT NULL,
+        PRIMARY KEY (guid, epoch)) STRICT""",
+    """CREATE TABLE late_edits (
+        number INTEGER PRIMARY KEY AUTOINCREMENT, guid BLOB NOT NULL, edit BLOB NOT NULL,
+        sum INTEGER NOT NULL) STRICT""",
+    "CREATE INDEX late_edits_by_guid ON late_edits (guid, number)",
+)
+UPGRADE: Final = (*_LATE_TABLES, f"PRAGMA user_version = {FORMAT}")
+"""Statements that turn format 1 into format 2."""
+
 
 def open_sql(folder: Path) -> SqliteConnection:
     """Open the database of a folder, and create it if it does not exist.
@@ -95,11 +110,11 @@ def _prepare(sql: SqliteConnection) -> None:
         sql.execute("BEGIN IMMEDIATE")
         for statement in _TABLES:
             sql.execute(statement)
-        sql.execute(f"PRAGMA user_version = {FORMAT}")
+        sql.execute(f"PRAGMA user_version = {_FIRST_FORMAT}")
         sql.execute("COMMIT")
     known = {row[0] for row in sql.rows("SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL")}
     if found and _LOG_TABLE not in known:  # early databases of format 1 lack this table
         sql.execute(_LOG_TABLE)
         known.add(_LOG_TABLE)
-    if not known.issuperset(_TABLES):
+    if not known.issuperset((*_TABLES, *_LATE_TABLES) if found == FORMAT else _TABLES):
         raise DatabaseDamagedError(sql.path, "its tables do not match its format")

@@ -253,7 +253,11 @@ class DocumentStore:
             raise Invalid("an update needs an origin", reason=Reason.INVALID_REQUEST)
         update = self._incoming.take(merge.staged) if merge.HasField("staged") else merge.update
         loaded = self._library.open(ContextId.of(merge.id))
-        if merge.carry_over:
+        if merge.exactly_from_epoch:
+            merged = self._late.merge_exactly(
+                loaded, update, merge.exactly_from_epoch, merge.edit, merge.now_unix_ms, merge.schema
+            )
+        elif merge.carry_over:
             merged = self._late.merge(loaded, update, merge.edit, merge.now_unix_ms, merge.schema)
         else:
             merged = self._merger.merge(
@@ -266,7 +270,8 @@ class DocumentStore:
         return worker_pb2.Response(merged=merged)
 
     def _rebuild(self, request: worker_pb2.Request) -> worker_pb2.Response:
-        base = self._epochs.rebuild(ContextId.of(request.rebuild.id), may_renumber=request.rebuild.may_renumber)
+        asked = request.rebuild
+        base = self._epochs.rebuild(ContextId.of(asked.id), may_renumber=asked.may_renumber, is_exact=asked.is_exact)
         return worker_pb2.Response(data=self._outgoing.first(base))
 
     def _stage(self, request: worker_pb2.Request) -> worker_pb2.Response:
@@ -274,6 +279,8 @@ class DocumentStore:
         return worker_pb2.Response(done=worker_pb2.Done())
 
     def _delete(self, request: worker_pb2.Request) -> worker_pb2.Response:
+        if request.forget.is_deleted:
+            self._rows.end_context(request.forget.guid)
         return worker_pb2.Response(done=worker_pb2.Done(changed=self._library.delete(request.forget.guid)))
 
     def _list_documents(self, request: worker_pb2.Request) -> worker_pb2.Response:
@@ -292,6 +299,12 @@ class DocumentStore:
         match asked.WhichOneof("task"):
             case "trim":
                 reply = upkeep_pb2.UpkeepReply(trimmed=self._compaction.trim(asked.id.guid))
+            case "list_after":
+                edits = self._rows.late_edits(asked.id.guid, asked.list_after, limits.PART_BYTES)
+                reply = upkeep_pb2.UpkeepReply(late_edits=edits)
+            case "discard_through":
+                self._rows.discard_late_edits(asked.id.guid, asked.discard_through)
+                reply = upkeep_pb2.UpkeepReply()
             case _:
                 raise Invalid("unknown task of upkeep", reason=Reason.INVALID_REQUEST)
         return worker_pb2.Response(upkeep=reply)

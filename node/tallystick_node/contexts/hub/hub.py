@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import logging
 from collections.abc import Callable, Coroutine
 from typing import Final, NamedTuple, TypeAlias
 
@@ -28,6 +29,8 @@ from tallystick_node.contexts.hub.worker_tasks import WorkerTasks
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import DocumentWorker, LogCoverage, NoCoverage, OnEarly
 from tallystick_node.contexts.limits import PART_BYTES
+
+_log: Final = logging.getLogger(__name__)
 
 COUNT_EVERY_S: Final = 5
 """Interval at which documents are counted."""
@@ -198,7 +201,7 @@ class DocumentHub:
         self.presence.remove(guid)
         self.acks.remove(guid)
         self.audience.end(guid, NotFound("the context was deleted", reason=Reason.CONTEXT_NOT_FOUND))
-        self._add_removal(guid)
+        self._add_removal(guid, is_deleted=True)
 
     async def remove_damaged(self, guid: bytes) -> None:
         """Remove the local copy of a damaged document, so that it is fetched from another node."""
@@ -241,8 +244,11 @@ class DocumentHub:
                 now_unix_ms=self._unix_ms(),
                 writer=await fresh_writer(),
                 schema=schema,
+                node_id=self.node_id,
             )
             response = await self._port.ask(worker_pb2.Request(start_epoch=request))
+            if response.done.kept_aside:
+                self._on_kept_aside(document, response.done.kept_aside)
             merged = response.done.merged
             number = merged.number if merged.is_novel else 0
             self.acks.move_waiting(document, number)
@@ -271,11 +277,21 @@ class DocumentHub:
             task.cancel()
         await asyncio.gather(*in_flight, return_exceptions=True)
 
-    def _add_removal(self, guid: bytes) -> None:
-        async def remove_damaged() -> None:
-            await self._port.ask(worker_pb2.Request(forget=worker_pb2.Forget(guid=guid)))
+    def _on_kept_aside(self, document: ContextId, count: int) -> None:
+        """End all waiting for a majority: the new epoch lacks edits, whose authors must send them again to learn it."""
+        error = Unavailable(
+            "the context was compacted, and this node could not convert all edits", reason=Reason.BEHIND
+        )
+        self.acks.remove(document.guid, error)
+        self.audience.end(document.guid, error)
+        extra = {"event": "context_edits_kept_aside", "guid": document.guid.hex(), "edits": count}
+        _log.warning("kept aside late edits of a context; `tallystick context late-edits` shows them", extra=extra)
 
-        self.worker_tasks.add(guid, remove_damaged, instead=True)
+    def _add_removal(self, guid: bytes, *, is_deleted: bool = False) -> None:
+        async def remove() -> None:
+            await self._port.ask(worker_pb2.Request(forget=worker_pb2.Forget(guid=guid, is_deleted=is_deleted)))
+
+        self.worker_tasks.add(guid, remove, instead=True)
 
     def _start(self, merging: Coroutine[None, None, worker_pb2.Merged]) -> asyncio.Task[worker_pb2.Merged]:
         task = asyncio.get_running_loop().create_task(merging, name="merge")
@@ -348,7 +364,7 @@ class DocumentHub:
         *,
         is_local: bool,
     ) -> None:
-        if merged.lacks_state_vector:
+        if merged.lacks_state_vector or merged.is_unconverted:
             return
         if merged.is_novel and not update:
             self.audience.require_resync(document.guid)  # it was uploaded in parts, so its bytes are not at hand

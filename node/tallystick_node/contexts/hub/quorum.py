@@ -16,7 +16,7 @@ import heapq
 from collections.abc import Callable
 from typing import Final
 
-from tallystick.errors import NotFound, Reason
+from tallystick.errors import NotFound, Reason, TallystickError
 from tallystick_node.contexts.ids import ContextId
 
 ACKED_DOCUMENTS: Final = 10_000
@@ -117,12 +117,12 @@ class QuorumTracker:
         """Whether acknowledgements of this document are kept."""
         return document in self._logs
 
-    def remove(self, guid: bytes) -> None:
-        """Remove a deleted document; its waiting callers get NotFound."""
+    def remove(self, guid: bytes, error: TallystickError | None = None) -> None:
+        """Remove a document; its waiting callers get the error, or NotFound if there is none."""
         for document in [document for document in self._logs if document.guid == guid]:
             for _, _, future in self._logs.pop(document).waiting:
                 if not future.done():
-                    future.set_exception(NotFound("the context was deleted", reason=Reason.CONTEXT_NOT_FOUND))
+                    future.set_exception(error or NotFound("the context was deleted", reason=Reason.CONTEXT_NOT_FOUND))
 
     async def wait_quorum(self, document: ContextId, number: int) -> int:
         """Wait until a majority has the log up to `number`; return the number at quorum. The caller sets a timeout.

@@ -6,9 +6,9 @@ from typing import Final
 
 import grpc
 
+from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick.errors import Reason, Unavailable
 from tallystick.peer.v1.upkeep_pb2 import UpkeepReply, UpkeepRequest
-from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick_node.peers.identity import LocalNode, to_metadata
 from tallystick_node.peers.refusals import describe
 

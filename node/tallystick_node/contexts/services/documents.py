@@ -23,6 +23,7 @@ from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.limits import DOCUMENT_BYTES
 from tallystick_node.contexts.services.cursors import is_covered
+from tallystick_node.contexts.services.epoch_compaction import EXACT_VERSION
 from tallystick_node.contexts.services.presence_stream import PresenceStream
 from tallystick_node.contexts.services.queries import DocumentQueries, ResponsePart, split_response
 from tallystick_node.contexts.services.reconciler import ContextReconciler
@@ -72,7 +73,9 @@ class DocumentService:
         self._questions = DocumentQueries(hub)
         self.following = ContextReconciler(decided, hub)
         self._version = version
-        self._parts = StreamDependencies(decided, self.following, hub, ActiveWriterIds(), self.is_upgraded)
+        self._parts = StreamDependencies(
+            decided, self.following, hub, ActiveWriterIds(), self.is_upgraded, lambda: version() >= EXACT_VERSION
+        )
         self.connections = Connections()
         self._present = Connections()
         hub.admit = self.following.check_merge

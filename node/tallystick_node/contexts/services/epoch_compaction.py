@@ -7,7 +7,8 @@
 - All voters must confirm. If one does not answer at all, the compaction does not start; if one does not confirm in
   time, the document becomes writable again, unchanged.
 - If the compacting node fails, the leader makes the document writable again (`StaleSealTask`), by its own clock.
-- A node whose copy has edits beyond the new base, such as a learner or one that was offline, carries them over itself.
+- A node whose copy has edits beyond the new base, such as a learner or one that was offline, carries them over itself,
+  or keeps them aside.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 
 RENUMBERING_VERSION: Final = 6
 """Peer version from which nodes convert late updates by `Renumbering`."""
+EXACT_VERSION: Final = 7
+"""Peer version from which nodes hand back or keep aside the late updates that they cannot convert exactly."""
 EQUAL_S: Final = 10.0
 """Time in which all voters must reach the same content."""
 SEALED_S: Final = 30.0
@@ -50,7 +53,7 @@ class Documents(Protocol):
         """Return the encoded size of a document. Raises as `DocumentWorker.ask`."""
         ...
 
-    def rebuilt(self, document: ContextId, *, may_renumber: bool) -> AsyncGenerator[bytes, None]:
+    def rebuilt(self, document: ContextId, *, may_renumber: bool, is_exact: bool) -> AsyncGenerator[bytes, None]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
         ...
 
@@ -167,8 +170,11 @@ class EpochCompaction:
     async def _rebuilt(self, document: ContextId) -> bytes:
         pieces: list[bytes] = []
         size_bytes = 0
-        may_renumber = self._version() >= RENUMBERING_VERSION
-        async with contextlib.aclosing(self._documents.rebuilt(document, may_renumber=may_renumber)) as parts:
+        version = self._version()
+        rebuilt = self._documents.rebuilt(
+            document, may_renumber=version >= RENUMBERING_VERSION, is_exact=version >= EXACT_VERSION
+        )
+        async with contextlib.aclosing(rebuilt) as parts:
             async for part in parts:
                 size_bytes += len(part)
                 if size_bytes > BASE_BYTES:

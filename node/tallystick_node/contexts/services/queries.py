@@ -41,9 +41,10 @@ class DocumentQueries:
         """Return the encoded size of a document. Raises as `DocumentWorker.ask`."""
         return (await self.describe(document)).size.document_bytes
 
-    async def rebuilt(self, document: ContextId, *, may_renumber: bool) -> AsyncGenerator[bytes, None]:
+    async def rebuilt(self, document: ContextId, *, may_renumber: bool, is_exact: bool) -> AsyncGenerator[bytes, None]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
-        request = worker_pb2.Request(rebuild=worker_pb2.Rebuild(id=document.to_proto(), may_renumber=may_renumber))
+        rebuild = worker_pb2.Rebuild(id=document.to_proto(), may_renumber=may_renumber, is_exact=is_exact)
+        request = worker_pb2.Request(rebuild=rebuild)
         async with contextlib.aclosing(self._parts(document, request)) as parts:
             async for part in parts:
                 yield part.data

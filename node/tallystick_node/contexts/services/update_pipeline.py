@@ -7,6 +7,7 @@
 - An update that cannot be merged now is retried for a limited time: the worker is down, the context is read-only, or
   earlier edits are missing. Then the stream ends, and the client sends again to another node. Merging twice is
   harmless.
+- An update of an earlier epoch that cannot be converted exactly is refused, if its client hands such edits back.
 - An acknowledgement never covers an update that is still pending.
 """
 
@@ -76,13 +77,19 @@ OWNER_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class StreamDependencies:
-    """Objects that all streams share. `is_upgraded` is that of `DocumentService`."""
+    """Objects that all streams share.
+
+    Attributes:
+        is_upgraded: that of `DocumentService`.
+        is_exact: returns whether all nodes refuse the late updates that they cannot convert exactly.
+    """
 
     decided: ContextRegistry
     following: ContextReconciler
     hub: DocumentHub
     live: ActiveWriterIds
     is_upgraded: Callable[[], bool]
+    is_exact: Callable[[], bool]
 
 
 @dataclass(slots=True)
@@ -118,6 +125,7 @@ class UpdatePipeline:
         self._hub = parts.hub
         self._live = parts.live
         self._is_upgraded = parts.is_upgraded
+        self._is_exact = parts.is_exact
         self._guid = record.guid
         self._opened_epoch = record.epoch
         self._namespace = record.namespace
@@ -191,7 +199,10 @@ class UpdatePipeline:
         why: TallystickError | None = None
         for update, merge in zip(updates, merges, strict=True):
             error = merge.exception()
-            if error is None:
+            if error is None and merge.result().is_unconverted:
+                if why is None:  # else it may only lack an update before it, which is retried
+                    self._hand_back(update, record)
+            elif error is None:
                 why = self._take(update, ContextId(self._guid, record.epoch), merge.result()) or why
             elif isinstance(error, Invalid) and await self._decided.is_outdated(error, record, OWNER_S):
                 why = Unavailable("this node has just received a newer schema", reason=Reason.BEHIND)
@@ -199,9 +210,19 @@ class UpdatePipeline:
                 why = self._take_error(update, error) or why
         return why
 
+    def _converts_exactly(self, update: _Update) -> bool:
+        return update.message.hands_back and self._is_exact()
+
+    def _hand_back(self, update: _Update, record: ContextRecord) -> None:
+        message = (
+            f"the edit was made in epoch {update.message.epoch or self._opened_epoch}, and cannot be converted to "
+            f"epoch {record.epoch} of the context, which was compacted meanwhile"
+        )
+        self._refuse(update, Conflict(message, reason=Reason.EPOCH_CONFLICT, metadata={"epoch": str(record.epoch)}))
+
     def _check_epoch(self, update: _Update, record: ContextRecord) -> None:
         epoch = update.message.epoch or self._opened_epoch
-        if epoch < record.epoch - 1:
+        if epoch < record.epoch - 1 and not self._converts_exactly(update):
             message = (
                 f"the update is of epoch {epoch}, but the context is in epoch {record.epoch}: only updates "
                 "of the previous epoch are converted"
@@ -226,6 +247,8 @@ class UpdatePipeline:
             takes_subdocuments=self._is_upgraded(),
             carry_over=(message.epoch or self._opened_epoch) < record.epoch,
         )
+        if merge.carry_over and self._converts_exactly(update):
+            merge.exactly_from_epoch = message.epoch or self._opened_epoch
         document = ContextId(self._guid, max(record.epoch, message.epoch))
         return self._hub.start_merge(document, merge, self._subscription)
 

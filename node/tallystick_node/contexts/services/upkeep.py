@@ -7,7 +7,7 @@ result. The content and its ids stay as they are, so edits go on meanwhile.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Final, Protocol
 
 from tallystick.errors import Reason, TallystickError, Unavailable
@@ -36,7 +36,7 @@ class Members(Protocol):
 
 
 class ContextUpkeep:
-    """Trims documents on all members.
+    """Trims documents on all members, and lists and discards the late edits that they kept aside.
 
     Args:
         version: returns the newest peer version that every member reads.
@@ -59,6 +59,35 @@ class ContextUpkeep:
             node.node_id = node_id
             nodes.append(node)
         return nodes
+
+    async def late_edits(
+        self, record: ContextRecord, after_node_id: str, after_number: int, timeout_s: float
+    ) -> tuple[list[context_pb2.LateEdit], list[str]]:
+        """Return the next page of late edits, all of one member, and who did not answer. Raises as `trim`."""
+        tasks = {
+            node_id: UpkeepRequest(list_after=after_number if node_id == after_node_id else 0)
+            for node_id in self._members.member_ids
+            if node_id >= after_node_id
+        }
+        unanswered = []
+        for node_id, reply in (await self._ask(record, tasks, timeout_s)).items():
+            if isinstance(reply, str):
+                unanswered.append(node_id)
+            elif reply.late_edits:
+                for edit in reply.late_edits:
+                    edit.node_id = node_id
+                return list(reply.late_edits), unanswered
+        return [], unanswered
+
+    async def discard(self, record: ContextRecord, through_numbers: Mapping[str, int], timeout_s: float) -> list[str]:
+        """Discard each member's late edits up to a number; return the members that did not answer. Raises as `trim`."""
+        tasks = {
+            node_id: UpkeepRequest(discard_through=through_numbers[node_id])
+            for node_id in self._members.member_ids
+            if node_id in through_numbers
+        }
+        replies = await self._ask(record, tasks, timeout_s)
+        return [node_id for node_id, reply in replies.items() if isinstance(reply, str)]
 
     async def _ask(
         self, record: ContextRecord, tasks: dict[str, UpkeepRequest], timeout_s: float

@@ -1,5 +1,8 @@
-"""Checks whether all voters have identical documents, by their stored digests or by the content of each document.
+"""Checks whether all voters have identical documents, by their stored digests and by their content.
 
+- Digests cover ids and deletions. The same ids can have different content, above all after a compaction, so the
+  content of compacted documents is always compared. That of the others is compared up to a limit, unless the check is
+  deep: each must be loaded for it.
 - Nothing is changed, and edits in transit are not waited for: while agents edit, nodes may differ briefly.
 - A voter that does not answer counts as different.
 - Remaining copies of deleted documents are ignored, since they are about to be removed.
@@ -10,6 +13,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,6 +32,7 @@ from tallystick_node.contexts.services.document_comparison import (
 )
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.core.context_types import ContextRecord
+from tallystick_node.core.contexts import FIRST_EPOCH
 
 DIFFERENT_REPORTED: Final = 100
 """Differing contexts named in an answer."""
@@ -35,6 +40,8 @@ DIFFERENT_FOUND: Final = 1000
 """Differing documents searched for between two nodes."""
 LOOKED_AT_ONCE: Final = 8
 """Documents compared by content at the same time."""
+READ_UNASKED: Final = 200
+"""Documents that were never compacted and whose content is compared, in a check that is not deep."""
 LISTED_AT_ONCE: Final = 500
 """Documents processed before other tasks of the event loop may run."""
 NOTHING: Final = bytes(16)
@@ -84,7 +91,7 @@ class ReplicaVerification:
         return found
 
     async def all(self, namespace: str, *, deep: bool) -> VerificationResult:
-        """Compare all documents, or those of a namespace. `deep` also compares the content of each."""
+        """Compare all documents, or those of a namespace. `deep` compares the content of each."""
         found = VerificationResult()
         answering: dict[str, Compare] = {}
         for node_id in self._in_order():
@@ -103,8 +110,8 @@ class ReplicaVerification:
             different = {record.guid: record for some in differing.values() for record, _ in some}
         if namespace:
             await self._restrict(found.nodes, answering, differing, namespace)
-        if is_whole and deep:
-            async for record in self._differing_by_content(namespace):
+        if is_whole:
+            async for record in self._differing_by_content(namespace, deep=deep):
                 different[record.guid] = record
         found.equal = is_whole and not different
         found.different = list(different.values())[:DIFFERENT_REPORTED]
@@ -159,11 +166,17 @@ class ReplicaVerification:
                     await asyncio.sleep(0)
         return digest, documents
 
-    async def _differing_by_content(self, namespace: str) -> AsyncIterator[ContextRecord]:
+    async def _differing_by_content(self, namespace: str, *, deep: bool) -> AsyncIterator[ContextRecord]:
         after_guid = b""
+        read = itertools.count()
         while True:
             page = self._decided.all_documents(after_guid)
-            records = [record for record in page.items if namespace in ("", record.namespace)]
+            records = [
+                record
+                for record in page.items
+                if namespace in ("", record.namespace)
+                and (deep or record.epoch > FIRST_EPOCH or next(read) < READ_UNASKED)
+            ]
             for begin in range(0, len(records), LOOKED_AT_ONCE):
                 some = records[begin : begin + LOOKED_AT_ONCE]
                 replies = await asyncio.gather(*(self._of_all(record) for record in some))
@@ -173,6 +186,7 @@ class ReplicaVerification:
             if not page.more:
                 return
             after_guid = page.items[-1].guid
+            await asyncio.sleep(0)
 
     async def _of_all(self, record: ContextRecord) -> list[tuple[str, peer_pb2.DocumentDigest | TallystickError]]:
         """Ask each voter for its digests of a document."""

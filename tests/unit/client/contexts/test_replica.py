@@ -6,8 +6,9 @@ import pycrdt
 import pytest
 
 from tallystick.contexts.changes import Change, ChangeKind
+from tallystick.contexts.edit_changes import changes_of_updates, types_of
 from tallystick.contexts.edit_rows import Row
-from tallystick.contexts.reapply import edits_to_reapply
+from tallystick.contexts.reapply import PendingEdit, Reapplier, Roots
 from tallystick.contexts.replica import LocalEdit, Replica
 from tallystick.contexts.views import Views
 from tallystick.errors import Corrupt, Invalid, Reason, Unavailable
@@ -177,12 +178,12 @@ def test_a_root_that_was_a_list_and_holds_text_is_not_read_as_one() -> None:
     before = desk.doc.get_update()
     desk.views.list("root").append(2)
     other.views.text("root").append("poke")
-    (edit,) = edits_to_reapply(before, [row_of(desk.made[-1])], desk.replica.doc.typed)
+    roots = Roots(types_of(desk.doc), {})
+    edit = PendingEdit(row_of(desk.made[-1]), *changes_of_updates(before, [desk.made[-1].update], roots.types))
     desk.replica.apply(other.made[-1].update)
     assert desk.replica.to_json() == {"root": "poke"}
-    with pytest.raises(Invalid) as refused, desk.transaction():
-        edit.reapply(desk.replica.doc)
-    assert refused.value.reason is Reason.TYPE_CLASH
+    Reapplier(before, desk.doc.get_update(), roots).decide(edit, Invalid("no place"))
+    assert edit.error is not None and edit.error.reason is Reason.TYPE_CLASH
 
 
 def test_without_a_writer_nothing_can_be_edited() -> None:

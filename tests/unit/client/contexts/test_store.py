@@ -50,12 +50,12 @@ async def test_rows_levels_and_base_are_there_again(tmp_path: Path) -> None:
         (3, AckLevel.LOCAL, "c3"),
         (4, AckLevel.MADE, "c4"),
     ]
-    assert not kept.is_pending_in_base
+    assert {row.id for row in kept.pending} <= {row.id for row in kept.rows}
     again.squash(b"new base")
     await again.synced()
     kept = await again.history()
     assert (kept.base, kept.rows, [each.id for each in kept.pending]) == (b"new base", [], [3, 4])
-    assert kept.is_pending_in_base
+    assert not {row.id for row in kept.pending} <= {row.id for row in kept.rows}
     again.reached(local_id=4, quorum_id=4)
     assert (await again.history()).pending == []
     await again.close()

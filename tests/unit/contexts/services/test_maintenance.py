@@ -126,12 +126,13 @@ class OwnDocuments:
 
     parts: list[bytes] = field(default_factory=lambda: [b"ba", b"se"])
     may_renumber: bool | None = None
+    is_exact: bool | None = None
 
     async def size_bytes(self, document: ContextId) -> int:
         return 1000 // document.epoch
 
-    async def rebuilt(self, _document: ContextId, *, may_renumber: bool) -> AsyncGenerator[bytes, None]:
-        self.may_renumber = may_renumber
+    async def rebuilt(self, _document: ContextId, *, may_renumber: bool, is_exact: bool) -> AsyncGenerator[bytes, None]:
+        self.may_renumber, self.is_exact = may_renumber, is_exact
         for part in self.parts:
             yield part
 
@@ -202,15 +203,19 @@ async def test_a_namespace_is_told_nothing_of_others() -> None:
     assert (await verifying.all("elsewhere", deep=False)).equal
 
 
-async def test_equal_digests_with_other_contents_are_found_by_a_deep_look_alone() -> None:
+async def test_equal_digests_with_other_contents_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     decided, voters, verifying = stage()
     voters.contents["c", guid_of(3)] = b"other"
+    assert not (await verifying.all("", deep=False)).equal
+    monkeypatch.setattr("tallystick_node.contexts.services.verification.READ_UNASKED", 0)
     assert (await verifying.all("", deep=False)).equal
     found = await verifying.all("", deep=True)
     assert not found.equal
     assert [record.name for record in found.different] == ["plan-3"]
     assert not (await verifying.one(decided.records[guid_of(3)])).equal
     assert (await verifying.one(decided.records[guid_of(2)])).equal
+    decided.records[guid_of(3)] = replace(decided.records[guid_of(3)], epoch=2)
+    assert not (await verifying.all("", deep=False)).equal
 
 
 async def test_a_voter_that_does_not_answer_is_not_equal() -> None:
@@ -320,7 +325,7 @@ async def test_a_seal_from_before_a_start_is_found() -> None:
     assert not decided.records[guid_of(4)].is_sealed
 
 
-@pytest.mark.parametrize(("version", "may_renumber"), [(5, False), (6, True)])
+@pytest.mark.parametrize(("version", "may_renumber"), [(5, False), (6, True), (7, True)])
 async def test_a_base_is_renumbered_only_once_all_members_convert_for_it(version, may_renumber):
     decided, voters, _ = stage()
     documents = OwnDocuments()
@@ -328,4 +333,4 @@ async def test_a_base_is_renumbered_only_once_all_members_convert_for_it(version
 
     await compaction.compact(decided.records[guid_of(1)], actor="x", timeout_s=DEADLINE_S)
 
-    assert documents.may_renumber is may_renumber
+    assert (documents.may_renumber, documents.is_exact) == (may_renumber, version == 7)

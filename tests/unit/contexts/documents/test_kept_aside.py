@@ -1,0 +1,141 @@
+"""With an exact base, a node converts a late edit exactly or not at all, and keeps aside those that it holds."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from tallystick.peer.v1 import upkeep_pb2
+from tallystick.worker.v1 import worker_pb2
+from tallystick_node.contexts.documents import epochs, kept_aside, seal
+from tests.unit.contexts.documents.helpers import FIRST, FRESH, PLAN, Asker, Replica, context_id, merge_request
+
+
+@pytest.fixture
+def voter(tmp_path):
+    yield from node_in(tmp_path / "voter")
+
+
+@pytest.fixture
+def learner(tmp_path):
+    yield from node_in(tmp_path / "learner")
+
+
+def node_in(folder):
+    folder.mkdir()
+    node = Asker(folder)
+    yield node
+    node.desk.close()
+
+
+def compact(voter, *others):
+    rebuild = worker_pb2.Rebuild(id=context_id(), may_renumber=True, is_exact=True)
+    base = voter.rest(voter.ask(worker_pb2.Request(rebuild=rebuild)).data)
+    start = worker_pb2.StartEpoch(id=context_id(epoch=2), base=base, writer=FRESH, node_id="here")
+    return [node.ask(worker_pb2.Request(start_epoch=start)).done.kept_aside for node in (voter, *others)]
+
+
+def own(node, update, writer=FIRST):
+    request = merge_request(update, writer=writer)
+    request.merge.edit.node_id = "here"
+    node.ask(request)
+
+
+def late(node, update, writer=FIRST):
+    request = merge_request(update, epoch=2, carry_over=True, writer=writer)
+    request.merge.exactly_from_epoch = 1
+    return node.ask(request).merged
+
+
+def upkeep(node, **task):
+    return node.ask(worker_pb2.Request(upkeep=upkeep_pb2.UpkeepRequest(id=context_id(), **task))).upkeep
+
+
+def aside(node):
+    return [change[:4] for edit in upkeep(node, list_after=0).late_edits for change in json.loads(edit.changes)]
+
+
+def test_a_document_that_was_copied_takes_no_late_edit_but_knows_its_own(voter, monkeypatch):
+    monkeypatch.setattr(epochs, "RENUMBERED_BYTES", 0)
+    replica = Replica()
+    voter.merge(sealed := replica.set("early", 1))
+    compact(voter)
+    edit = replica.set("late", 1)
+
+    assert not late(voter, sealed).is_unconverted
+    assert late(voter, edit).is_unconverted
+    assert json.loads(voter.json(epoch=2)) == {"tasks": {"early": 1}}
+    assert voter.merge(edit, epoch=2, carry_over=True).is_novel  # as from an older client
+
+
+def test_an_edit_that_builds_on_a_late_edit_of_another_writer_is_kept_aside(voter, learner):
+    first, second = Replica(), Replica(FIRST + 1)
+    for node in (voter, learner):
+        node.merge(Replica(FIRST + 2).set("early", 1), writer=FIRST + 2)
+    own(learner, edit := first.set("k", "first"))
+    second.hear(edit)
+    own(learner, second.set("k", "second"), second.writer)
+
+    assert compact(voter, learner) == [0, 1]
+
+    learner.reopen()
+    assert json.loads(learner.json(epoch=2))["tasks"] == {"early": 1, "k": "first"}
+    assert aside(learner) == [["/tasks/k", "set", "first", "second"]]
+    learner.ask(worker_pb2.Request(forget=worker_pb2.Forget(guid=PLAN)))
+    assert aside(learner)
+    learner.ask(worker_pb2.Request(forget=worker_pb2.Forget(guid=PLAN, is_deleted=True)))
+    assert aside(learner) == []
+
+
+def test_a_deletion_beyond_a_seal_that_omits_its_deletions_is_not_lost(voter, learner, monkeypatch):
+    monkeypatch.setattr(seal, "SEALED_DELETES_BYTES", 0)
+    replica = Replica()
+    written = replica.edit(lambda: replica.sequence().extend([1, 2]))
+    for node in (voter, learner):
+        node.merge(written)
+    own(learner, replica.edit(lambda: replica.sequence().pop(0)))
+
+    assert compact(voter, learner) == [0, 0]
+    assert json.loads(learner.json(epoch=2))["notes"] == [2]
+
+
+def test_edits_beyond_the_seal_are_kept_aside_although_their_history_was_trimmed(voter, learner):
+    replica = Replica()
+    written = replica.set("early", 1)
+    for node in (voter, learner):
+        node.merge(written)
+    own(learner, replica.set("only here", 2))
+    upkeep(learner, trim=True)
+
+    assert compact(voter, learner) == [0, 1]
+    assert aside(learner) == [["/tasks/only here", "set", None, 2]]
+
+
+def test_late_edits_are_limited_and_listed_in_pages(voter, learner, monkeypatch):
+    monkeypatch.setattr(epochs, "LATE_EDITS_KEPT", 3)
+    monkeypatch.setattr(kept_aside, "PART_BYTES", 1)
+    voter.merge(Replica(FIRST + 1).set("early", 1), writer=FIRST + 1)
+    replica = Replica()
+    own(learner, replica.edit(lambda: replica.map().update(dict.fromkeys("abcd", 1))))
+    compact(voter, learner)
+
+    first, *rest = upkeep(learner, list_after=0).late_edits
+    assert [path for path, *_ in aside(learner)] == ["/tasks/b", "/tasks/c", "/tasks/d"]
+    assert list(upkeep(learner, list_after=first.number).late_edits) == rest
+    upkeep(learner, discard_through=first.number)
+    assert list(upkeep(learner, list_after=0).late_edits) == rest
+    assert not upkeep(learner, list_after=2**64 - 1).late_edits
+
+
+def test_the_database_keeps_the_format_of_older_nodes_until_an_exact_epoch_starts(voter, tmp_path):
+    def stored_format():
+        with closing(sqlite3.connect(tmp_path / "voter" / "contexts.db")) as db:
+            return db.execute("PRAGMA user_version").fetchone()[0]
+
+    voter.merge(Replica().set("early", 1))
+    upkeep(voter, trim=True)
+    assert (aside(voter), stored_format()) == ([], 1)
+    compact(voter)
+    voter.reopen()
+    assert (json.loads(voter.json(epoch=2)), stored_format()) == ({"tasks": {"early": 1}}, 2)
