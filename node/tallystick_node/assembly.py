@@ -362,7 +362,7 @@ class NodeParts:
                 self.contexts.merged,
                 self.contexts.verifying,
                 self.contexts.compacting,
-                self.contexts.upkeep,
+                self.contexts.maintenance,
                 headers,
             ),
             LeaseServicer(leases, headers),

@@ -29,8 +29,8 @@ from tests.seeds.seed import SECONDS, Plan
 @click.option("--members", is_flag=True, help="Members are added, removed and replaced meanwhile.")
 @click.option("--access", is_flag=True, help="The access rules change in each seed, not in each fifth alone.")
 @click.option("--erasures", is_flag=True, help="Agents are erased in each seed, not in each seventh alone.")
-@click.option("--basic", is_flag=True, help="Clients only read and write agents, which takes a quarter of the time.")
 @click.option("--shrink-seconds", default=SHRINK_S, show_default=True, help="Time limit for shrinking each failure.")
+@click.option("--basic", is_flag=True, help="Clients use only agents, and documents with --contexts: much quicker.")
 @click.option("--no-shrink", is_flag=True, help="Show failures as they are.")
 def main(
     seeds: str,

@@ -68,7 +68,7 @@ class Plan:
         contexts: store shared documents, regardless of the seed.
         restores: restore a cluster from a backup taken under load, regardless of the seed.
         members: change the members meanwhile, regardless of the seed.
-        basic: only read and write agents, without the other features. That takes a quarter of the time.
+        basic: use only agents, and documents if `contexts` is set. That takes a quarter of the time.
         access: change the access rules meanwhile, regardless of the seed.
         erasures: erase agents meanwhile, regardless of the seed.
         make_cluster: called with `nodes`, `seed=` and settings; tests pass broken clusters here.

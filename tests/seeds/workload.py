@@ -8,6 +8,7 @@ process of its own.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -161,7 +162,15 @@ class Workload:
             self._roaming = RoamingClient(cluster, self.records.outboxes, rng, cluster.folder)
 
     async def reconnect(self) -> None:
-        """Reconnect the offline editor after everything is healed."""
+        """Reconnect the offline editors after everything is healed, and after the document was shrunk once more.
+
+        A compaction needs all voters, so few succeed while there are faults.
+        """
+        if self._roamers:
+            async with self._cluster.connect(NAMESPACE, timeout_s=CALL_S, actor="keeper") as client:
+                admin = ContextAdmin(self._cluster, self.records.contexts, random.Random(self._cluster.rng.random()))
+                with contextlib.suppress(TallystickError):
+                    await admin.shrink(client)
         for roamer in self._roamers:
             await roamer.reconnect()
 
@@ -181,6 +190,8 @@ class Workload:
                 workers.create_task(Administrator(self._cluster, self.records.access, rng).run(self._ends_s))
             if self._erases:
                 workers.create_task(Eraser(self._cluster, self.records.erasures).run(self._ends_s))
+            if self._cluster.has_contexts:
+                self._start_editors(workers)
             if self._basic:
                 return
             for number in range(leases.HOLDERS + 1):
@@ -216,15 +227,16 @@ class Workload:
             for number in range(payments.PAYERS):
                 rng = random.Random(self._cluster.rng.random())
                 workers.create_task(self._pay_invoices(f"invoice-payer-{number}", rng))
-            if self._cluster.has_contexts:
-                guid = self._cluster.rng.randbytes(16)
-                self.records.contexts.asked[guid] = document_editing.NAME
-                for number in range(document_editing.EDITORS):
-                    rng = random.Random(self._cluster.rng.random())
-                    workers.create_task(self._share(f"editor-{number}", guid, rng))
-                for roamer in self._roamers:
-                    workers.create_task(roamer.run(self._ends_s))
-                workers.create_task(self._keep(random.Random(self._cluster.rng.random())))
+
+    def _start_editors(self, workers: asyncio.TaskGroup) -> None:
+        guid = self._cluster.rng.randbytes(16)
+        self.records.contexts.asked[guid] = document_editing.NAME
+        for number in range(document_editing.EDITORS):
+            rng = random.Random(self._cluster.rng.random())
+            workers.create_task(self._share(f"editor-{number}", guid, rng))
+        for roamer in self._roamers:
+            workers.create_task(roamer.run(self._ends_s))
+        workers.create_task(self._keep(random.Random(self._cluster.rng.random())))
 
     async def watch(self) -> None:
         """Watch all events from the beginning until cancelled."""

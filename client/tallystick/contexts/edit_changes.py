@@ -136,7 +136,7 @@ def without_insertions(content: bytes, updates: Iterable[bytes]) -> bytes:
 
 
 class _Recorder:
-    """Reads pycrdt's events. It follows the content of lists and texts, since events don't tell what was removed."""
+    """Reads pycrdt's events. It follows the content of lists and texts, since events don't report what was removed."""
 
     def __init__(self, sequences: dict[str, Content]) -> None:
         self._sequences = sequences

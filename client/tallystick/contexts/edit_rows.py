@@ -74,8 +74,9 @@ class StoredReplica:
         pending: local edits that no majority has acknowledged; some may be part of the base.
         sent: writer ids under which edits were sent.
         takes_drawn_writers: all nodes accept writer ids that replicas draw.
+        sent_id: id up to which edits were sent; None unless the last process closed the store.
         refused: edits that were refused; only `Store.open` reads them.
-        heard_id: the program has heard of the refused edits up to this one.
+        reported_id: the refused edits up to this one were reported to the program.
     """
 
     guid: bytes = b""
@@ -86,5 +87,6 @@ class StoredReplica:
     pending: list[Row] = field(default_factory=list)
     sent: set[int] = field(default_factory=set)
     takes_drawn_writers: bool = False
+    sent_id: int | None = None
     refused: list[RefusedRow] = field(default_factory=list)
-    heard_id: int = 0
+    reported_id: int = 0

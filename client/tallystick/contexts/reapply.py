@@ -219,7 +219,7 @@ def content_with(content: bytes, updates: Sequence[bytes]) -> bytes:
 
 
 def _spans_of_ids(content: bytes, root: str, roots: Roots, writer: int, clocks: Span) -> list[Span]:
-    """Return where a range of a writer's ids is in a root. pycrdt tells that only when they are deleted, in a copy."""
+    """Return where a range of a writer's ids is in a root. pycrdt reports that only if they are deleted in a copy."""
     deletion = b"".join(map(write_uint, (0, 1, writer, 1, *clocks)))
     (found,) = changes_of_updates(content, [deletion], {root: roots.types[root]})
     spans, at = [], 0

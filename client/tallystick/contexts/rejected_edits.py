@@ -26,8 +26,8 @@ class Refusal:
     Attributes:
         error: reason of the refusal.
         update: the edit in Yjs's update format v1.
-        changes: what the edit changed, as `Context.changes` tells it, with the positions that its author saw. A removal
-            from a list or text has the removed content in `old`.
+        changes: what the edit changed, as `Context.changes` reports it, with the positions that its author saw. A
+            removal from a list or text has the removed content in `old`.
         may_be_stored: the edit was sent before, to a node that may have stored it. Look at the content before you make
             the edit again.
 
@@ -53,7 +53,7 @@ class RejectedEdits:
         self._size_bytes = 0
         self._last_id = 0
         self._flushed_id = 0  # `flush` has reported the edits up to this one
-        self._heard_id = 0  # and this one, `flush` or a listener
+        self._reported_id = 0  # `flush` or a listener has reported the edits up to this one
         self._listeners: list[Callable[[Refusal], None]] = []
 
     def __len__(self) -> int:
@@ -64,12 +64,12 @@ class RejectedEdits:
         """All refused edits that were not forgotten, oldest first."""
         return self._after(0)
 
-    def load(self, rows: Iterable[RefusedRow], heard_id: int) -> None:
-        """Take over the refused edits of a store, of which earlier processes heard those up to `heard_id`."""
+    def load(self, rows: Iterable[RefusedRow], reported_id: int) -> None:
+        """Take over the refused edits of a store, of which earlier processes reported those up to `reported_id`."""
         self._kept = deque(rows)
         self._size_bytes = sum(len(row.update) for row in self._kept)
-        self._flushed_id = self._heard_id = heard_id
-        self._last_id = max(heard_id, self._kept[-1].id if self._kept else 0)
+        self._flushed_id = self._reported_id = reported_id
+        self._last_id = max(reported_id, self._kept[-1].id if self._kept else 0)
 
     def add(self, refusal: Refusal) -> None:
         """Record a refused edit, and call the listeners."""
@@ -84,24 +84,24 @@ class RejectedEdits:
         while len(self._kept) > REFUSED_EDITS or self._size_bytes > REFUSED_BYTES:
             self._forget_through(self._kept[0].id)
         if self._listeners:
-            self._hear()
+            self._mark_reported()
             call_each(self._listeners, refusal, "on_refused")
 
     def forget(self) -> None:
         """Drop the refused edits, also from the store."""
         self._forget_through(self._last_id)
-        self._hear()
+        self._mark_reported()
 
     def reset(self) -> None:
         """Remove what the store has of the refused edits of another document."""
         self._store.forget_refused(_ALL)
-        self._store.heard_refused(0)
+        self._store.mark_reported(0)
 
     def listen(self, callback: Callable[[Refusal], None]) -> Callable[[], None]:
-        """Call the function with each refused edit that nobody has heard of. Return a function that unsubscribes it."""
+        """Call the function with each refused edit not reported yet. Return a function that unsubscribes it."""
         self._listeners.append(callback)
-        unheard = self._after(self._heard_id)
-        self._hear()
+        unheard = self._after(self._reported_id)
+        self._mark_reported()
         for refusal in unheard:
             call_each([callback], refusal, "on_refused")
 
@@ -115,22 +115,22 @@ class RejectedEdits:
         """Raise the error of the first edit that was refused since the last call, if there is one."""
         if len(self):
             refusals, self._flushed_id = self._after(self._flushed_id), self._last_id
-            self._hear()
+            self._mark_reported()
             raise _error_of(refusals)
 
     def unheard(self) -> TallystickError | None:
         """Return the error of the first refused edit that neither `flush` nor a listener has reported, once."""
-        refusals = self._after(self._heard_id)
-        self._hear()
+        refusals = self._after(self._reported_id)
+        self._mark_reported()
         return _error_of(refusals) if refusals else None
 
     def _after(self, row_id: int) -> list[Refusal]:
         return [Refusal(*row[1:]) for row in self._kept if row.id > row_id] if row_id < self._last_id else []
 
-    def _hear(self) -> None:
-        if self._heard_id < self._last_id:
-            self._heard_id = self._last_id
-            self._store.heard_refused(self._last_id)
+    def _mark_reported(self) -> None:
+        if self._reported_id < self._last_id:
+            self._reported_id = self._last_id
+            self._store.mark_reported(self._last_id)
 
     def _forget_through(self, row_id: int) -> None:
         while self._kept and self._kept[0].id <= row_id:

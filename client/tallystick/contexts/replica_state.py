@@ -88,8 +88,11 @@ class ReplicaState:
         self.replica.replace(writer, (update for update in updates if update))
         for row in kept.pending:
             self.outbox.add(row)
-        self.sent_id = max((row.id for row in kept.pending if row.writer in kept.sent or row.level), default=0)
-        self.refusals.load(kept.refused, kept.heard_id)
+        sent = [
+            row for row in kept.pending if row.writer in kept.sent and (kept.sent_id is None or row.id <= kept.sent_id)
+        ]
+        self.on_sent(max((row.id for row in (*sent, *(row for row in kept.pending if row.level))), default=0))
+        self.refusals.load(kept.refused, kept.reported_id)
         self.more.set()
 
     @property
@@ -134,7 +137,8 @@ class ReplicaState:
         try:
             for row in resent:
                 self._held_changes += self.replica.apply(row.update)
-                self._last_id = self.sent_id = self._last_id + 1
+                self._last_id += 1
+                self.on_sent(self._last_id)
                 self._queue(replace(row, id=self._last_id, first_id=0, level=AckLevel.MADE))
             failure = None
             for edit in edits:  # the places of later edits count on each one before them
@@ -198,6 +202,11 @@ class ReplicaState:
         self.squash()
         self._notify([change.by(author) for change in changes])
         self.notify_waiters()
+
+    def on_sent(self, through_id: int) -> None:
+        """Record that edits up to this id may reach a node."""
+        self.sent_id = max(self.sent_id, through_id)
+        self._store.mark_sent(self.sent_id)
 
     def on_ack(self, number: int, level: AckLevel) -> None:
         """Record that a node acknowledged this group of edits and those before it."""

@@ -81,7 +81,7 @@ class UpdateSender:
                 except Unavailable as error:
                     self._stream.break_off(f"cannot record what was sent: {error.message}")
                     return
-                holding.sent_id = max(holding.sent_id, group.last_id)
+                holding.on_sent(group.last_id)
                 await self._stream.send(context_pb2.SyncRequest(update=_message(group)))
                 continue
             since_s = (holding.outbox if self._move is None else self._move.queue).oldest_unacknowledged_s()

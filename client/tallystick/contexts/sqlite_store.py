@@ -77,6 +77,7 @@ class SqliteStore:
         self._db: sqlite3.Connection | None = None
         self._waiting: list[Statement] = []
         self._commit: asyncio.Task[None] | None = None
+        self._sent_id: int | None = None
         self._added = self._committed = 0  # numbers of statements
         self._log_bytes = self._log_rows = 0
         self.backlog_bytes = 0
@@ -156,14 +157,17 @@ class SqliteStore:
         ]
         self._write(statements)
 
+    def mark_sent(self, through_id: int) -> None:
+        self._sent_id = through_id
+
     def add_refused(self, row: RefusedRow) -> None:
         error = json.dumps([row.error.reason.value, row.error.message, row.error.metadata])
         changes = json.dumps([[each.path, each.kind.value, each.old, each.new, each.count] for each in row.changes])
         values = (row.id, error, row.cause, row.time_unix_ms, row.update, changes, row.may_be_stored)
         self._write([("INSERT OR REPLACE INTO refused VALUES (?, ?, ?, ?, ?, ?, ?)", values)])
 
-    def heard_refused(self, through_id: int) -> None:
-        self._write([("INSERT OR REPLACE INTO meta VALUES ('heard_id', ?)", (through_id,))])
+    def mark_reported(self, through_id: int) -> None:
+        self._write([("INSERT OR REPLACE INTO meta VALUES ('reported_id', ?)", (through_id,))])
 
     def forget_refused(self, through_id: int) -> None:
         self._write([("DELETE FROM refused WHERE id <= ?", (through_id,))])
@@ -188,6 +192,8 @@ class SqliteStore:
 
     async def close(self) -> None:
         try:
+            if self._db is not None and self._sent_id is not None:
+                self._write([("INSERT OR REPLACE INTO meta VALUES ('sent_id', ?)", (self._sent_id,))])
             while self._db is not None and self._committed < self._added:
                 await self.synced()
         finally:
@@ -241,8 +247,10 @@ class SqliteStore:
                 if found != wanted:
                     raise Conflict(f"{self.path} has the {name} {found!r}, not {wanted!r}", reason=Reason.WRITER_IN_USE)
             self._check_place(db)
-            self._execute([(_FORGET_SENT, ())])
+            (sent_id,) = db.execute("SELECT max(value) FROM meta WHERE name = 'sent_id'").fetchone()
+            self._execute([(_FORGET_SENT, ()), ("DELETE FROM meta WHERE name = 'sent_id'", ())])
             kept = self._load()
+            kept.sent_id = sent_id
             kept.refused = self._load_refused(db)
         except self._file.library.Error as error:
             raise self._failure(error) from error
@@ -258,7 +266,7 @@ class SqliteStore:
         place = _file_identity(self.path)
         found = db.execute("SELECT value FROM meta WHERE name = 'place'").fetchone()
         if found != (place,):
-            forget = [("DELETE FROM spares", ()), ("DELETE FROM meta WHERE name = 'claims_holder'", ())]
+            forget = [("DELETE FROM spares", ()), ("DELETE FROM meta WHERE name IN ('claims_holder', 'sent_id')", ())]
             self._execute([*forget, ("INSERT OR REPLACE INTO meta VALUES ('place', ?)", (place,))])
 
     def _move_place(self, copy: sqlite3.Connection, path: Path) -> None:
@@ -294,7 +302,7 @@ class SqliteStore:
             pending=pending,
             sent={writer for (writer,) in db.execute("SELECT writer FROM sent")},
             takes_drawn_writers=bool(meta.get("takes_drawn_writers")),
-            heard_id=meta.get("heard_id", 0),
+            reported_id=meta.get("reported_id", 0),
         )
 
     def _take_spare(self) -> int | None:

@@ -93,12 +93,16 @@ class Store(Protocol):
         """Record how far local edits are acknowledged: up to which id by a node, and by a majority."""
         ...
 
+    def mark_sent(self, through_id: int) -> None:
+        """Record up to which id edits were sent. It is written only by `close`, and the next `open` removes it."""
+        ...
+
     def add_refused(self, row: RefusedRow) -> None:
         """Keep a refused edit for later processes. `begin` does not remove it."""
         ...
 
-    def heard_refused(self, through_id: int) -> None:
-        """Record that the program has heard of the refused edits up to this id."""
+    def mark_reported(self, through_id: int) -> None:
+        """Record that the refused edits up to this id were reported to the program."""
         ...
 
     def forget_refused(self, through_id: int) -> None:
@@ -197,7 +201,10 @@ class MemoryStore:
     def add_refused(self, row: RefusedRow) -> None:
         """Do nothing: no later process opens this store."""
 
-    def heard_refused(self, through_id: int) -> None:
+    def mark_sent(self, through_id: int) -> None:
+        """Do nothing, as `add_refused`."""
+
+    def mark_reported(self, through_id: int) -> None:
         """Do nothing, as `add_refused`."""
 
     def forget_refused(self, through_id: int) -> None:

@@ -254,7 +254,7 @@ class StoredContext:
     async def trim(self, *, timeout_s: float | None = None) -> Sequence[NodeTrim]:
         """Drop the document's stored history on every node, and return what that did on each.
 
-        The content keeps its ids, so edits go on meanwhile, and an edit that arrives late merges as any other does.
+        The content keeps its ids, so edits continue meanwhile, and an edit that arrives late merges as any other does.
         Earlier states, authors and overlaps are gone afterwards; named versions stay. A node that does not answer has
         an `error` in the result: trim again when it is back.
 

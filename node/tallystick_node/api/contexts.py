@@ -1,7 +1,7 @@
 """Implements `tallystick.v1.ContextService` for shared contexts.
 
-It has four parts: records of contexts in the replicated log, their CRDT documents, maintenance that involves all
-voters, and upkeep of what each member stores by itself.
+It has four parts: records of contexts in the replicated log, their CRDT documents, calls that involve all
+voters, and maintenance of what each member stores by itself.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, read_options
 from tallystick_node.contexts.services.documents import Caller, DocumentService
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
+from tallystick_node.contexts.services.maintenance import ContextMaintenance
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.contexts.services.upkeep import ContextUpkeep
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.core.names import check_name
 
@@ -198,12 +198,12 @@ class ContextAdminMethods:
         )
 
 
-class ContextUpkeepMethods:
+class ContextMaintenanceMethods:
     """Methods for what each member stores for a document by itself."""
 
-    def __init__(self, merged: DocumentService, upkeep: ContextUpkeep, headers: Headers) -> None:
+    def __init__(self, merged: DocumentService, maintenance: ContextMaintenance, headers: Headers) -> None:
         self._merged = merged
-        self._upkeep = upkeep
+        self._maintenance = maintenance
         self._headers = headers
 
     @calls.unary
@@ -211,7 +211,7 @@ class ContextUpkeepMethods:
         self, request: context_pb2.TrimContextRequest, context: Context
     ) -> context_pb2.TrimContextResponse:
         record = await self._merged.find(request.context, calls.timeout_s(context))
-        nodes = await self._upkeep.trim(record, calls.timeout_s(context))
+        nodes = await self._maintenance.trim(record, calls.timeout_s(context))
         return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
 
     @calls.unary
@@ -219,7 +219,7 @@ class ContextUpkeepMethods:
         self, request: context_pb2.ListLateEditsRequest, context: Context
     ) -> context_pb2.ListLateEditsResponse:
         record = await self._merged.find(request.context, calls.timeout_s(context))
-        edits, unanswered = await self._upkeep.late_edits(
+        edits, unanswered = await self._maintenance.late_edits(
             record, request.after_node_id, request.after_number, calls.timeout_s(context)
         )
         return context_pb2.ListLateEditsResponse(header=self._headers.make(), edits=edits, unanswered=unanswered)
@@ -229,7 +229,7 @@ class ContextUpkeepMethods:
         self, request: context_pb2.DiscardLateEditsRequest, context: Context
     ) -> context_pb2.DiscardLateEditsResponse:
         record = await self._merged.find(request.context, calls.timeout_s(context))
-        unanswered = await self._upkeep.discard(record, request.through_numbers, calls.timeout_s(context))
+        unanswered = await self._maintenance.discard(record, request.through_numbers, calls.timeout_s(context))
         return context_pb2.DiscardLateEditsResponse(header=self._headers.make(), unanswered=unanswered)
 
 
@@ -308,7 +308,7 @@ class ContextServicer(
     ContextAdminMethods,
     ContextDocumentMethods,
     ContextRegistryMethods,
-    ContextUpkeepMethods,
+    ContextMaintenanceMethods,
     context_pb2_grpc.ContextServiceServicer,
 ):
     """Implements `tallystick.v1.ContextService`."""
@@ -319,10 +319,10 @@ class ContextServicer(
         merged: DocumentService,
         verifying: ReplicaVerification,
         compacting: EpochCompaction,
-        upkeep: ContextUpkeep,
+        maintenance: ContextMaintenance,
         headers: Headers,
     ) -> None:
-        ContextUpkeepMethods.__init__(self, merged, upkeep, headers)
+        ContextMaintenanceMethods.__init__(self, merged, maintenance, headers)
         ContextRegistryMethods.__init__(self, decided, headers)
         ContextDocumentMethods.__init__(self, decided, merged, headers)
         ContextAdminMethods.__init__(self, decided, verifying, compacting, headers)

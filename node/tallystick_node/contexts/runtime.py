@@ -19,10 +19,10 @@ from tallystick_node.contexts.replication.outgoing_stream import LinkDependencie
 from tallystick_node.contexts.services.cursor_changes import CursorChanges
 from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction, StaleSealTask
+from tallystick_node.contexts.services.maintenance import ContextMaintenance
 from tallystick_node.contexts.services.queries import DocumentQueries
 from tallystick_node.contexts.services.reconciler import ContextReconciler
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.contexts.services.upkeep import ContextUpkeep
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.contexts.worker.on_demand import StartedOnDemand
 from tallystick_node.core.context_types import ContextChange, ContextEvent
@@ -106,7 +106,7 @@ class ContextRuntime:
         self.compacting = EpochCompaction(
             decided, DocumentQueries(self.hub), self.exchange.compare, voters, among.version
         )
-        self.upkeep = ContextUpkeep(self.exchange, among.version)
+        self.maintenance = ContextMaintenance(self.exchange, among.version)
         self._seals = StaleSealTask(decided, node_id=node_id, leads=among.leads, clock=host.clock)
 
     def report(self) -> cluster_pb2.ContextsStatus | None:

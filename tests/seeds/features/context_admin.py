@@ -38,7 +38,7 @@ class ContextAdmin:
                 if self._rng.random() < _DELETED:
                     await self._delete(client)
                 else:
-                    await self._shrink(client)
+                    await self.shrink(client)
             except NotFound:
                 guid = self._rng.randbytes(16)
                 self._records.asked[guid] = document_editing.NAME
@@ -46,7 +46,8 @@ class ContextAdmin:
             except TallystickError:
                 continue
 
-    async def _shrink(self, client: Client) -> None:
+    async def shrink(self, client: Client) -> None:
+        """Trim or compact the document, perhaps several times."""
         stored = client.stored_context(document_editing.NAME)
         for _ in range(self._rng.choice(_ROUNDS)):
             await (stored.trim() if self._rng.random() < _TRIMMED else stored.compact())

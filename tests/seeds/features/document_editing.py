@@ -287,7 +287,8 @@ class Editor:
         if words := str(context.text(_TEXT)).split(";")[:-1]:
             index = self._rng.randrange(len(words))
             self._made(Edit(_TEXT, words[index], is_added=False))
-            context.text(_TEXT).delete(sum(len(word) + 1 for word in words[:index]), len(words[index]) + 1)
+            start = sum(len(word) + 1 for word in words[:index])
+            context.text(_TEXT).delete(start, start + len(words[index]) + 1)
 
     def _made(self, edit: Edit) -> Edit:
         self.records.made[edit] = None

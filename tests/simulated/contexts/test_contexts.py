@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tallystick import NotFound, Revision
+from tallystick import Conflict, NotFound, Reason, Revision
 from tallystick._model.json import JSON
+from tallystick.contexts import Change, ChangeKind, Refusal
 from tallystick.contexts.context import Context
 from tallystick.testing import SimCluster
 from tallystick.worker.v1 import worker_pb2
@@ -387,3 +388,19 @@ def test_a_restore_keeps_what_is_set_and_counted_meanwhile() -> None:
 
     with SimCluster(nodes=3, seed=1, contexts=True) as cluster:
         cluster.run(scenario)
+
+
+def test_the_judge_allows_for_edits_that_were_handed_back() -> None:
+    records = EditRecords()
+    records.made.update(dict.fromkeys((Edit("list", "e.1"), Edit("text", "e.2"), Edit("counter", "e.3"))))
+    changes = (
+        Change("/list/0", ChangeKind.INSERT, new=["e.1"]),
+        Change("/text/0", ChangeKind.INSERT, new="e.2;"),
+        Change("/counter/7", ChangeKind.SET, old=4, new=5),
+    )
+    assert len(list(complaints_of({}, records, records.made))) == 3
+    records.take_back(changes)
+    records.take_promise(Refusal(Conflict("late", reason=Reason.EPOCH_CONFLICT), "", 0, b"", changes))
+    assert list(complaints_of({}, records, records.made)) == []
+    (complaint,) = complaints_of({"list": ["e.1"]}, records, records.made)
+    assert "handed back as not stored" in complaint

@@ -12,6 +12,7 @@ import pytest
 
 from tallystick import Client, Conflict, Reason
 from tallystick.contexts import Context, Refusal
+from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.testing import SimCluster
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.context import maintenance
@@ -298,15 +299,43 @@ def test_an_edit_that_a_node_keeps_aside_is_not_acknowledged_but_handed_back() -
                 "d", client_endpoint=cluster.endpoint("d"), peer_endpoint=cluster.peer_endpoint("d")
             )
             await cluster.sleep(3)
-            async with cluster.connect(nodes=["d"]) as anns, anns.context("plan") as plan:
-                cluster.partition(["d"], ["a"])
+            async with cluster.connect(nodes=["d"], name="ann") as anns, anns.context("plan") as plan:
+                cluster.partition(["d", "ann"], ["a"])
+                await cluster.sleep(30)  # until the links have ended, and deliver nothing later
                 plan.map("m")["only at d"] = 1
                 await plan.flush(ack="local")
                 theirs.map("m")["k"] = 1
                 await theirs.flush()
                 await shrink(office)
                 cluster.heal()
+                cluster.cut("ann", "a")  # which could convert the edit
                 (back,) = await handed_back(plan)
                 assert (back.changes[0].path, back.may_be_stored) == ("/m/only at d", True)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_edits_that_a_closed_replica_never_sent_are_made_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_closed: bool
+) -> None:
+    if not is_closed:  # as after a crash, which leaves unknown what was sent
+        monkeypatch.setattr(SqliteStore, "mark_sent", lambda *_: None)
+
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect(name="ann") as anns, cluster.connect() as office:
+            async with anns.context("plan", store=tmp_path / "plan") as plan:
+                plan.list("log").append("online")
+                await plan.flush()
+                cluster.partition(["ann"], ["a"])
+                await cluster.sleep(30)
+                plan.list("log").append("offline")
+            await shrink(office, times=2)
+            cluster.heal()
+            async with anns.context("plan", store=tmp_path / "plan") as plan:
+                back = [each.may_be_stored for each in await handed_back(plan)]
+                assert (list(plan.list("log")), back) == (
+                    (["online", "offline"], []) if is_closed else (["online"], [True])
+                )
 
     play(scenario)

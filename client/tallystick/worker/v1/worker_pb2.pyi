@@ -8,8 +8,8 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from tallystick.peer.v1 import maintenance_pb2 as _maintenance_pb2
 from tallystick.peer.v1 import peer_pb2 as _peer_pb2
-from tallystick.peer.v1 import upkeep_pb2 as _upkeep_pb2
 from tallystick.v1 import context_pb2 as _context_pb2
 from tallystick.v1 import state_pb2 as _state_pb2
 import builtins as _builtins
@@ -79,7 +79,7 @@ class Request(_message.Message):
     SQUASH_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
     COPY_DATABASE_FIELD_NUMBER: _builtins.int
-    UPKEEP_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """echoed in the response"""
     @_builtins.property
@@ -119,7 +119,7 @@ class Request(_message.Message):
     @_builtins.property
     def copy_database(self) -> Global___CopyDatabase: ...
     @_builtins.property
-    def upkeep(self) -> _upkeep_pb2.UpkeepRequest: ...
+    def maintenance(self) -> _maintenance_pb2.MaintenanceRequest: ...
     def __init__(
         self,
         *,
@@ -142,13 +142,13 @@ class Request(_message.Message):
         squash: Global___Squash | None = ...,
         stop: Global___Stop | None = ...,
         copy_database: Global___CopyDatabase | None = ...,
-        upkeep: _upkeep_pb2.UpkeepRequest | None = ...,
+        maintenance: _maintenance_pb2.MaintenanceRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["as_json", b"as_json", "blame", b"blame", "body", b"body", "copy_database", b"copy_database", "describe", b"describe", "diff", b"diff", "forget", b"forget", "history", b"history", "list_documents", b"list_documents", "merge", b"merge", "overlaps", b"overlaps", "part", b"part", "ranges", b"ranges", "rebuild", b"rebuild", "restore", b"restore", "squash", b"squash", "stage", b"stage", "start_epoch", b"start_epoch", "stop", b"stop", "upkeep", b"upkeep"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["as_json", b"as_json", "blame", b"blame", "body", b"body", "copy_database", b"copy_database", "describe", b"describe", "diff", b"diff", "forget", b"forget", "history", b"history", "list_documents", b"list_documents", "maintenance", b"maintenance", "merge", b"merge", "overlaps", b"overlaps", "part", b"part", "ranges", b"ranges", "rebuild", b"rebuild", "restore", b"restore", "squash", b"squash", "stage", b"stage", "start_epoch", b"start_epoch", "stop", b"stop"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_json", b"as_json", "blame", b"blame", "body", b"body", "copy_database", b"copy_database", "describe", b"describe", "diff", b"diff", "forget", b"forget", "history", b"history", "id", b"id", "list_documents", b"list_documents", "merge", b"merge", "overlaps", b"overlaps", "part", b"part", "ranges", b"ranges", "rebuild", b"rebuild", "restore", b"restore", "squash", b"squash", "stage", b"stage", "start_epoch", b"start_epoch", "stop", b"stop", "upkeep", b"upkeep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_json", b"as_json", "blame", b"blame", "body", b"body", "copy_database", b"copy_database", "describe", b"describe", "diff", b"diff", "forget", b"forget", "history", b"history", "id", b"id", "list_documents", b"list_documents", "maintenance", b"maintenance", "merge", b"merge", "overlaps", b"overlaps", "part", b"part", "ranges", b"ranges", "rebuild", b"rebuild", "restore", b"restore", "squash", b"squash", "stage", b"stage", "start_epoch", b"start_epoch", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["merge", "diff", "part", "stage", "describe", "ranges", "history", "blame", "overlaps", "restore", "as_json", "forget", "rebuild", "start_epoch", "list_documents", "squash", "stop", "copy_database", "upkeep"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["merge", "diff", "part", "stage", "describe", "ranges", "history", "blame", "overlaps", "restore", "as_json", "forget", "rebuild", "start_epoch", "list_documents", "squash", "stop", "copy_database", "maintenance"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -169,7 +169,7 @@ class Response(_message.Message):
     OVERLAPS_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     DOCUMENTS_FIELD_NUMBER: _builtins.int
-    UPKEEP_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
     IS_EARLY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     is_early: _builtins.bool
@@ -199,7 +199,7 @@ class Response(_message.Message):
     @_builtins.property
     def documents(self) -> Global___DocumentList: ...
     @_builtins.property
-    def upkeep(self) -> _upkeep_pb2.UpkeepReply: ...
+    def maintenance(self) -> _maintenance_pb2.MaintenanceReply: ...
     def __init__(
         self,
         *,
@@ -214,14 +214,14 @@ class Response(_message.Message):
         overlaps: _context_pb2.ListOverlapsResponse | None = ...,
         done: Global___Done | None = ...,
         documents: Global___DocumentList | None = ...,
-        upkeep: _upkeep_pb2.UpkeepReply | None = ...,
+        maintenance: _maintenance_pb2.MaintenanceReply | None = ...,
         is_early: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["blame", b"blame", "body", b"body", "data", b"data", "described", b"described", "documents", b"documents", "done", b"done", "error", b"error", "history", b"history", "merged", b"merged", "overlaps", b"overlaps", "ranges", b"ranges", "upkeep", b"upkeep"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["blame", b"blame", "body", b"body", "data", b"data", "described", b"described", "documents", b"documents", "done", b"done", "error", b"error", "history", b"history", "maintenance", b"maintenance", "merged", b"merged", "overlaps", b"overlaps", "ranges", b"ranges"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blame", b"blame", "body", b"body", "data", b"data", "described", b"described", "documents", b"documents", "done", b"done", "error", b"error", "history", b"history", "id", b"id", "is_early", b"is_early", "merged", b"merged", "overlaps", b"overlaps", "ranges", b"ranges", "upkeep", b"upkeep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blame", b"blame", "body", b"body", "data", b"data", "described", b"described", "documents", b"documents", "done", b"done", "error", b"error", "history", b"history", "id", b"id", "is_early", b"is_early", "maintenance", b"maintenance", "merged", b"merged", "overlaps", b"overlaps", "ranges", b"ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["merged", "data", "described", "ranges", "history", "blame", "overlaps", "done", "documents", "upkeep"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["merged", "data", "described", "ranges", "history", "blame", "overlaps", "done", "documents", "maintenance"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 

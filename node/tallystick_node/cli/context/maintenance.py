@@ -106,7 +106,7 @@ async def _compact(connection: Connection, name: str, *, actor: str) -> None:
 def trim(connection: Connection, name: str) -> None:
     """Drop a context's stored history on every node, to free space.
 
-    Edits go on meanwhile, and late ones merge as usual. Named versions stay.
+    Edits continue meanwhile, and late ones merge as usual. Named versions stay.
     """
     asyncio.run(_trim(connection, name))
 

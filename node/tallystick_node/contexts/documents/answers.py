@@ -19,7 +19,7 @@ from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents.document_cache import LoadedDocument
 from tallystick_node.contexts.documents.limits import EARLY_REQUESTS
 
-WRITING: Final = frozenset(("merge", "forget", "restore", "start_epoch", "squash", "upkeep"))
+WRITING: Final = frozenset(("merge", "forget", "restore", "start_epoch", "squash", "maintenance"))
 """Requests that may write."""
 
 

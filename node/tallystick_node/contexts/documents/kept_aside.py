@@ -23,7 +23,7 @@ from tallystick_node.contexts.documents.to_json import RESERVED_ROOT
 from tallystick_node.contexts.limits import PART_BYTES
 
 _WITHOUT_HISTORY: Final = "differences of a copy without history"
-"""Cause of the entry for edits that were trimmed from the history, and so can't be told apart."""
+"""Cause of the entry for edits that were trimmed from the history, and so can't be separated."""
 
 
 def describe(

@@ -48,7 +48,7 @@ class Sealed(NamedTuple):
     """None: the base is not exact."""
 
     def is_state_of(self, crdt: Crdt) -> bool:
-        """Whether a document is the one that was sealed, as far as the seal tells."""
+        """Whether a document has exactly the ids and deletions that the seal records."""
         if crdt.vector() != self.vector:
             return False
         if self.deletes_digest is not None:

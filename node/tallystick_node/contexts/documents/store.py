@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick.errors import Invalid, Overloaded, Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import upkeep_pb2
+from tallystick.peer.v1 import maintenance_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import open_database
@@ -118,7 +118,7 @@ class DocumentStore:
             "start_epoch": lambda request: worker_pb2.Response(done=self._epochs.start(request.start_epoch)),
             "list_documents": self._list_documents,
             "squash": self._squash,
-            "upkeep": self._upkeep,
+            "maintenance": self._maintenance,
             "copy_database": lambda request: worker_pb2.Response(done=self._copies.answer(request.copy_database)),
             "stop": lambda _: worker_pb2.Response(done=worker_pb2.Done()),
         }
@@ -294,20 +294,20 @@ class DocumentStore:
         changed, more = self._compaction.squash(request.squash.guid)
         return worker_pb2.Response(done=worker_pb2.Done(changed=changed, more=more))
 
-    def _upkeep(self, request: worker_pb2.Request) -> worker_pb2.Response:
-        asked = request.upkeep
+    def _maintenance(self, request: worker_pb2.Request) -> worker_pb2.Response:
+        asked = request.maintenance
         match asked.WhichOneof("task"):
             case "trim":
-                reply = upkeep_pb2.UpkeepReply(trimmed=self._compaction.trim(asked.id.guid))
+                reply = maintenance_pb2.MaintenanceReply(trimmed=self._compaction.trim(asked.id.guid))
             case "list_after":
                 edits = self._rows.late_edits(asked.id.guid, asked.list_after, limits.PART_BYTES)
-                reply = upkeep_pb2.UpkeepReply(late_edits=edits)
+                reply = maintenance_pb2.MaintenanceReply(late_edits=edits)
             case "discard_through":
                 self._rows.discard_late_edits(asked.id.guid, asked.discard_through)
-                reply = upkeep_pb2.UpkeepReply()
+                reply = maintenance_pb2.MaintenanceReply()
             case _:
-                raise Invalid("unknown task of upkeep", reason=Reason.INVALID_REQUEST)
-        return worker_pb2.Response(upkeep=reply)
+                raise Invalid("unknown task of maintenance", reason=Reason.INVALID_REQUEST)
+        return worker_pb2.Response(maintenance=reply)
 
 
 def _answer_once(request: worker_pb2.Request, answer: Answer) -> worker_pb2.Response:

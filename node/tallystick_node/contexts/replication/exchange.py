@@ -16,7 +16,7 @@ from typing import Final
 import grpc
 
 from tallystick.errors import Reason, TallystickError, Unavailable
-from tallystick.peer.v1 import peer_pb2, upkeep_pb2
+from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import LocalEdit
@@ -24,11 +24,11 @@ from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.anti_entropy import AntiEntropy, Comparer
 from tallystick_node.contexts.replication.coverage import Coverage
 from tallystick_node.contexts.replication.limits import MISSING_DOCUMENTS
+from tallystick_node.contexts.replication.maintenance_calls import ask_maintenance
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink, LinkDependencies
 from tallystick_node.contexts.replication.receiver import ReceiverCounters, ReceiverDependencies
 from tallystick_node.contexts.replication.servicer import ContextServicer
-from tallystick_node.contexts.replication.upkeep_calls import ask_upkeep
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences
 from tallystick_node.peers.grpc_setup import PeerCredentials, open_channel
 from tallystick_node.peers.outgoing_tcp import TCPDialler
@@ -80,7 +80,7 @@ class ContextExchange:
             on_lost=self.remove,
         )
         self.counters: Final[ReceiverCounters] = taking.counters
-        self._servicer = ContextServicer(around.local, peers, taking, self.compare_own, self._own_upkeep)
+        self._servicer = ContextServicer(around.local, peers, taking, self.compare_own, self._own_maintenance)
 
     @property
     def connected(self) -> frozenset[str]:
@@ -151,20 +151,24 @@ class ContextExchange:
             raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
         return await peer.compare(request)
 
-    # Upkeep.
+    # Maintenance.
 
-    async def upkeep(self, node_id: str, request: upkeep_pb2.UpkeepRequest) -> upkeep_pb2.UpkeepReply:
-        """Send a request of upkeep to a member or this node, and return the reply. Raises as `compare`."""
+    async def maintenance(
+        self, node_id: str, request: maintenance_pb2.MaintenanceRequest
+    ) -> maintenance_pb2.MaintenanceReply:
+        """Send a request of maintenance to a member or this node, and return the reply. Raises as `compare`."""
         local = self._dependencies.local
         if node_id == local.node_id:
-            return await self._own_upkeep(request)
+            return await self._own_maintenance(request)
         peer = self._peers.get(node_id)
         if peer is None or peer.channel is None:
             raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
-        return await ask_upkeep(local, node_id, peer.channel, request)
+        return await ask_maintenance(local, node_id, peer.channel, request)
 
-    async def _own_upkeep(self, request: upkeep_pb2.UpkeepRequest) -> upkeep_pb2.UpkeepReply:
-        return (await self._dependencies.documents.ask(request.id.guid, worker_pb2.Request(upkeep=request))).upkeep
+    async def _own_maintenance(self, request: maintenance_pb2.MaintenanceRequest) -> maintenance_pb2.MaintenanceReply:
+        return (
+            await self._dependencies.documents.ask(request.id.guid, worker_pb2.Request(maintenance=request))
+        ).maintenance
 
     # Members.
 

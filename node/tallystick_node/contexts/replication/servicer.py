@@ -23,13 +23,13 @@ from google.protobuf.message import DecodeError
 
 from tallystick._rpc.frames import FrameConnection
 from tallystick.errors import TallystickError
-from tallystick.peer.v1 import peer_pb2, upkeep_pb2
+from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COMPARED_PREFIXES, COMPARES_AT_ONCE
+from tallystick_node.contexts.replication.maintenance_calls import MAINTENANCE_METHOD, MAINTENANCE_SERVICE
 from tallystick_node.contexts.replication.missing_updates import TooManyMissingError
 from tallystick_node.contexts.replication.receiver import Receiver, ReceiverDependencies
 from tallystick_node.contexts.replication.replies import Replies
-from tallystick_node.contexts.replication.upkeep_calls import UPKEEP_METHOD, UPKEEP_SERVICE
 from tallystick_node.contexts.services.document_comparison import Compare
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import COMPARE_METHOD, CONTEXT_LINK_METHOD, PEER_SERVICE
@@ -44,8 +44,8 @@ _log: Final = logging.getLogger(__name__)
 
 _LinkContext: TypeAlias = grpc.aio.ServicerContext[bytes, peer_pb2.ContextReply]
 _CompareContext: TypeAlias = grpc.aio.ServicerContext[bytes, peer_pb2.CompareContextsReply]
-_UpkeepContext: TypeAlias = grpc.aio.ServicerContext[bytes, upkeep_pb2.UpkeepReply]
-_Upkeep: TypeAlias = Callable[[upkeep_pb2.UpkeepRequest], Awaitable[upkeep_pb2.UpkeepReply]]
+_MaintenanceContext: TypeAlias = grpc.aio.ServicerContext[bytes, maintenance_pb2.MaintenanceReply]
+_Maintenance: TypeAlias = Callable[[maintenance_pb2.MaintenanceRequest], Awaitable[maintenance_pb2.MaintenanceReply]]
 
 
 class _Stream(Stream):
@@ -60,7 +60,7 @@ class _Stream(Stream):
 
 
 class ContextServicer:
-    """`PeerService.ContextLink`, `PeerService.CompareContexts` and `UpkeepService` of this node.
+    """`PeerService.ContextLink`, `PeerService.CompareContexts` and `ContextMaintenanceService` of this node.
 
     Attributes:
         refused: number of streams and requests that this node refused or ended, by reason.
@@ -70,18 +70,23 @@ class ContextServicer:
         peers: incoming side of the Raft links, whose admission, processes and port for frames are shared.
         taking: objects that all receivers share.
         ours: compares documents of this node.
-        upkeep: answers requests of `UpkeepService` for this node.
+        maintenance: answers requests of `ContextMaintenanceService` for this node.
     """
 
     def __init__(
-        self, local: LocalNode, peers: PeerServicer, taking: ReceiverDependencies, ours: Compare, upkeep: _Upkeep
+        self,
+        local: LocalNode,
+        peers: PeerServicer,
+        taking: ReceiverDependencies,
+        ours: Compare,
+        maintenance: _Maintenance,
     ) -> None:
         self._local = local
         self._admission = peers.admission
         self._frames_port = peers.frames_port
         self._dependencies = taking
         self._ours = ours
-        self._own_upkeep = upkeep
+        self._own_maintenance = maintenance
         self._streams: Streams[_Stream] = Streams(peers.admission, peers.processes)
         self._lives: dict[str, tuple[str, int]] = {}
         self._comparing = 0
@@ -99,11 +104,13 @@ class ContextServicer:
         )
         handlers = {CONTEXT_LINK_METHOD: link, COMPARE_METHOD: compare}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(PEER_SERVICE, handlers),))
-        upkeep = grpc.unary_unary_rpc_method_handler(
-            self._upkeep, request_deserializer=None, response_serializer=upkeep_pb2.UpkeepReply.SerializeToString
+        maintenance = grpc.unary_unary_rpc_method_handler(
+            self._maintenance,
+            request_deserializer=None,
+            response_serializer=maintenance_pb2.MaintenanceReply.SerializeToString,
         )
         server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler(UPKEEP_SERVICE, {UPKEEP_METHOD: upkeep}),)
+            (grpc.method_handlers_generic_handler(MAINTENANCE_SERVICE, {MAINTENANCE_METHOD: maintenance}),)
         )
 
     def stream_of(self, peer_id: str) -> Receiver | None:
@@ -196,17 +203,19 @@ class ContextServicer:
             await answer.abort(context)
         return answer
 
-    async def _upkeep(self, data: bytes, context: _UpkeepContext) -> upkeep_pb2.UpkeepReply:
+    async def _maintenance(self, data: bytes, context: _MaintenanceContext) -> maintenance_pb2.MaintenanceReply:
         checked = self._streams.check(context)
-        answer = checked if isinstance(checked, PeerRefusedError) else await self._answer_upkeep(checked, data)
+        answer = checked if isinstance(checked, PeerRefusedError) else await self._answer_maintenance(checked, data)
         if isinstance(answer, PeerRefusedError):
             self._record_refusal(context, answer)
             await answer.abort(context)
         return answer
 
-    async def _answer_upkeep(self, caller: PeerIdentity, data: bytes) -> upkeep_pb2.UpkeepReply | PeerRefusedError:
+    async def _answer_maintenance(
+        self, caller: PeerIdentity, data: bytes
+    ) -> maintenance_pb2.MaintenanceReply | PeerRefusedError:
         try:
-            return await self._own_upkeep(upkeep_pb2.UpkeepRequest.FromString(data))
+            return await self._own_maintenance(maintenance_pb2.MaintenanceRequest.FromString(data))
         except DecodeError:
             return PeerRefusedError(Refusal.BAD_FRAME, f"Node {caller.node_id} sent an invalid request.")
         except TallystickError as error:
@@ -235,7 +244,7 @@ class ContextServicer:
             self._comparing -= 1
 
     def _record_refusal(
-        self, context: _LinkContext | _CompareContext | _UpkeepContext, refused: PeerRefusedError
+        self, context: _LinkContext | _CompareContext | _MaintenanceContext, refused: PeerRefusedError
     ) -> None:
         self.refused[refused.refusal] += 1
         self._admission.refused_callers.log_non_member(context, refused)

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from tallystick.peer.v1 import upkeep_pb2
+from tallystick.peer.v1 import maintenance_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import epochs, kept_aside, seal
 from tests.unit.contexts.documents.helpers import FIRST, FRESH, PLAN, Asker, Replica, context_id, merge_request
@@ -48,12 +48,14 @@ def late(node, update, writer=FIRST):
     return node.ask(request).merged
 
 
-def upkeep(node, **task):
-    return node.ask(worker_pb2.Request(upkeep=upkeep_pb2.UpkeepRequest(id=context_id(), **task))).upkeep
+def maintenance(node, **task):
+    return node.ask(
+        worker_pb2.Request(maintenance=maintenance_pb2.MaintenanceRequest(id=context_id(), **task))
+    ).maintenance
 
 
 def aside(node):
-    return [change[:4] for edit in upkeep(node, list_after=0).late_edits for change in json.loads(edit.changes)]
+    return [change[:4] for edit in maintenance(node, list_after=0).late_edits for change in json.loads(edit.changes)]
 
 
 def test_a_document_that_was_copied_takes_no_late_edit_but_knows_its_own(voter, monkeypatch):
@@ -106,7 +108,7 @@ def test_edits_beyond_the_seal_are_kept_aside_although_their_history_was_trimmed
     for node in (voter, learner):
         node.merge(written)
     own(learner, replica.set("only here", 2))
-    upkeep(learner, trim=True)
+    maintenance(learner, trim=True)
 
     assert compact(voter, learner) == [0, 1]
     assert aside(learner) == [["/tasks/only here", "set", None, 2]]
@@ -120,12 +122,12 @@ def test_late_edits_are_limited_and_listed_in_pages(voter, learner, monkeypatch)
     own(learner, replica.edit(lambda: replica.map().update(dict.fromkeys("abcd", 1))))
     compact(voter, learner)
 
-    first, *rest = upkeep(learner, list_after=0).late_edits
+    first, *rest = maintenance(learner, list_after=0).late_edits
     assert [path for path, *_ in aside(learner)] == ["/tasks/b", "/tasks/c", "/tasks/d"]
-    assert list(upkeep(learner, list_after=first.number).late_edits) == rest
-    upkeep(learner, discard_through=first.number)
-    assert list(upkeep(learner, list_after=0).late_edits) == rest
-    assert not upkeep(learner, list_after=2**64 - 1).late_edits
+    assert list(maintenance(learner, list_after=first.number).late_edits) == rest
+    maintenance(learner, discard_through=first.number)
+    assert list(maintenance(learner, list_after=0).late_edits) == rest
+    assert not maintenance(learner, list_after=2**64 - 1).late_edits
 
 
 def test_the_database_keeps_the_format_of_older_nodes_until_an_exact_epoch_starts(voter, tmp_path):
@@ -134,7 +136,7 @@ def test_the_database_keeps_the_format_of_older_nodes_until_an_exact_epoch_start
             return db.execute("PRAGMA user_version").fetchone()[0]
 
     voter.merge(Replica().set("early", 1))
-    upkeep(voter, trim=True)
+    maintenance(voter, trim=True)
     assert (aside(voter), stored_format()) == ([], 1)
     compact(voter)
     voter.reopen()

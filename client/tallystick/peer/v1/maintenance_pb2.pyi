@@ -21,7 +21,7 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
-class UpkeepRequest(_message.Message):
+class MaintenanceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -52,10 +52,10 @@ class UpkeepRequest(_message.Message):
     _WhichOneofArgType_task: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_task) -> _WhichOneofReturnType_task | None: ...
 
-Global___UpkeepRequest: _TypeAlias = UpkeepRequest  # noqa: Y015
+Global___MaintenanceRequest: _TypeAlias = MaintenanceRequest  # noqa: Y015
 
 @_typing.final
-class UpkeepReply(_message.Message):
+class MaintenanceReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRIMMED_FIELD_NUMBER: _builtins.int
@@ -76,4 +76,4 @@ class UpkeepReply(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UpkeepReply: _TypeAlias = UpkeepReply  # noqa: Y015
+Global___MaintenanceReply: _TypeAlias = MaintenanceReply  # noqa: Y015

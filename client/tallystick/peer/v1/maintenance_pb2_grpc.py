@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from tallystick.peer.v1 import upkeep_pb2 as tallystick_dot_peer_dot_v1_dot_upkeep__pb2
+from tallystick.peer.v1 import maintenance_pb2 as tallystick_dot_peer_dot_v1_dot_maintenance__pb2
 
 GRPC_GENERATED_VERSION = '1.80.0'
 GRPC_VERSION = grpc.__version__
@@ -18,15 +18,15 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in tallystick/peer/v1/upkeep_pb2_grpc.py depends on'
+        + ' but the generated code in tallystick/peer/v1/maintenance_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class UpkeepServiceStub(object):
-    """Upkeep of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
+class ContextMaintenanceServiceStub(object):
+    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
     """
 
     def __init__(self, channel):
@@ -35,18 +35,18 @@ class UpkeepServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Upkeep = channel.unary_unary(
-                '/tallystick.peer.v1.UpkeepService/Upkeep',
-                request_serializer=tallystick_dot_peer_dot_v1_dot_upkeep__pb2.UpkeepRequest.SerializeToString,
-                response_deserializer=tallystick_dot_peer_dot_v1_dot_upkeep__pb2.UpkeepReply.FromString,
+        self.Maintain = channel.unary_unary(
+                '/tallystick.peer.v1.ContextMaintenanceService/Maintain',
+                request_serializer=tallystick_dot_peer_dot_v1_dot_maintenance__pb2.MaintenanceRequest.SerializeToString,
+                response_deserializer=tallystick_dot_peer_dot_v1_dot_maintenance__pb2.MaintenanceReply.FromString,
                 _registered_method=True)
 
 
-class UpkeepServiceServicer(object):
-    """Upkeep of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
+class ContextMaintenanceServiceServicer(object):
+    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
     """
 
-    def Upkeep(self, request, context):
+    def Maintain(self, request, context):
         """Has the same metadata as PeerService.CompareContexts. Repeating a request does no harm.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -54,27 +54,27 @@ class UpkeepServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
 
-def add_UpkeepServiceServicer_to_server(servicer, server):
+def add_ContextMaintenanceServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Upkeep': grpc.unary_unary_rpc_method_handler(
-                    servicer.Upkeep,
-                    request_deserializer=tallystick_dot_peer_dot_v1_dot_upkeep__pb2.UpkeepRequest.FromString,
-                    response_serializer=tallystick_dot_peer_dot_v1_dot_upkeep__pb2.UpkeepReply.SerializeToString,
+            'Maintain': grpc.unary_unary_rpc_method_handler(
+                    servicer.Maintain,
+                    request_deserializer=tallystick_dot_peer_dot_v1_dot_maintenance__pb2.MaintenanceRequest.FromString,
+                    response_serializer=tallystick_dot_peer_dot_v1_dot_maintenance__pb2.MaintenanceReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'tallystick.peer.v1.UpkeepService', rpc_method_handlers)
+            'tallystick.peer.v1.ContextMaintenanceService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('tallystick.peer.v1.UpkeepService', rpc_method_handlers)
+    server.add_registered_method_handlers('tallystick.peer.v1.ContextMaintenanceService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
-class UpkeepService(object):
-    """Upkeep of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
+class ContextMaintenanceService(object):
+    """Maintenance of what each node stores for a shared context by itself, beside the content. From peer version 1.7 on.
     """
 
     @staticmethod
-    def Upkeep(request,
+    def Maintain(request,
             target,
             options=(),
             channel_credentials=None,
@@ -87,9 +87,9 @@ class UpkeepService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/tallystick.peer.v1.UpkeepService/Upkeep',
-            tallystick_dot_peer_dot_v1_dot_upkeep__pb2.UpkeepRequest.SerializeToString,
-            tallystick_dot_peer_dot_v1_dot_upkeep__pb2.UpkeepReply.FromString,
+            '/tallystick.peer.v1.ContextMaintenanceService/Maintain',
+            tallystick_dot_peer_dot_v1_dot_maintenance__pb2.MaintenanceRequest.SerializeToString,
+            tallystick_dot_peer_dot_v1_dot_maintenance__pb2.MaintenanceReply.FromString,
             options,
             channel_credentials,
             insecure,

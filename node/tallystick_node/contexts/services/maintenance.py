@@ -1,7 +1,7 @@
 """Looks after what each node stores for a document by itself, beside the content that all nodes share.
 
 Each member is asked on its own, learners too. No majority is needed, and a member that does not answer is named in the
-result. The content and its ids stay as they are, so edits go on meanwhile.
+result. The content and its ids stay as they are, so edits continue meanwhile.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final, Protocol
 
 from tallystick.errors import Reason, TallystickError, Unavailable
-from tallystick.peer.v1.upkeep_pb2 import UpkeepReply, UpkeepRequest
+from tallystick.peer.v1.maintenance_pb2 import MaintenanceReply, MaintenanceRequest
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.core.context_types import ContextRecord
 
-UPKEEP_VERSION: Final = 7
-"""Peer version from which nodes serve `UpkeepService`."""
+MAINTENANCE_VERSION: Final = 7
+"""Peer version from which nodes serve `ContextMaintenanceService`."""
 _ANSWER_SHARE: Final = 0.5
 """Share of a call's time that members have to answer. The rest is left for naming those that did not."""
 
@@ -30,12 +30,12 @@ class Members(Protocol):
         """Ids of voters and learners."""
         ...
 
-    async def upkeep(self, node_id: str, request: UpkeepRequest) -> UpkeepReply:
+    async def maintenance(self, node_id: str, request: MaintenanceRequest) -> MaintenanceReply:
         """Send a request to a member. Raises TallystickError if it does not answer."""
         ...
 
 
-class ContextUpkeep:
+class ContextMaintenance:
     """Trims documents on all members, and lists and discards the late edits that they kept aside.
 
     Args:
@@ -52,7 +52,9 @@ class ContextUpkeep:
         Raises:
             Unavailable: BEHIND, a member is not upgraded.
         """
-        replies = await self._ask(record, dict.fromkeys(self._members.member_ids, UpkeepRequest(trim=True)), timeout_s)
+        replies = await self._ask(
+            record, dict.fromkeys(self._members.member_ids, MaintenanceRequest(trim=True)), timeout_s
+        )
         nodes = []
         for node_id, reply in replies.items():
             node = context_pb2.NodeTrim(error=reply) if isinstance(reply, str) else reply.trimmed
@@ -65,7 +67,7 @@ class ContextUpkeep:
     ) -> tuple[list[context_pb2.LateEdit], list[str]]:
         """Return the next page of late edits, all of one member, and who did not answer. Raises as `trim`."""
         tasks = {
-            node_id: UpkeepRequest(list_after=after_number if node_id == after_node_id else 0)
+            node_id: MaintenanceRequest(list_after=after_number if node_id == after_node_id else 0)
             for node_id in self._members.member_ids
             if node_id >= after_node_id
         }
@@ -82,7 +84,7 @@ class ContextUpkeep:
     async def discard(self, record: ContextRecord, through_numbers: Mapping[str, int], timeout_s: float) -> list[str]:
         """Discard each member's late edits up to a number; return the members that did not answer. Raises as `trim`."""
         tasks = {
-            node_id: UpkeepRequest(discard_through=through_numbers[node_id])
+            node_id: MaintenanceRequest(discard_through=through_numbers[node_id])
             for node_id in self._members.member_ids
             if node_id in through_numbers
         }
@@ -90,19 +92,19 @@ class ContextUpkeep:
         return [node_id for node_id, reply in replies.items() if isinstance(reply, str)]
 
     async def _ask(
-        self, record: ContextRecord, tasks: dict[str, UpkeepRequest], timeout_s: float
-    ) -> dict[str, UpkeepReply | str]:
+        self, record: ContextRecord, tasks: dict[str, MaintenanceRequest], timeout_s: float
+    ) -> dict[str, MaintenanceReply | str]:
         """Send each member its task; return the replies or error messages, in the order of the node ids."""
-        if self._version() < UPKEEP_VERSION:
-            message = f"this call needs the peer version 1.{UPKEEP_VERSION}: upgrade all nodes first"
+        if self._version() < MAINTENANCE_VERSION:
+            message = f"this call needs the peer version 1.{MAINTENANCE_VERSION}: upgrade all nodes first"
             raise Unavailable(message, reason=Reason.BEHIND)
 
-        async def ask(node_id: str) -> UpkeepReply | str:
-            request = UpkeepRequest(id=ContextId(record.guid, record.epoch).to_proto())
+        async def ask(node_id: str) -> MaintenanceReply | str:
+            request = MaintenanceRequest(id=ContextId(record.guid, record.epoch).to_proto())
             request.MergeFrom(tasks[node_id])
             try:
                 async with asyncio.timeout(timeout_s * _ANSWER_SHARE):
-                    return await self._members.upkeep(node_id, request)
+                    return await self._members.maintenance(node_id, request)
             except TimeoutError:
                 return f"node {node_id} did not answer in time"
             except TallystickError as error:
