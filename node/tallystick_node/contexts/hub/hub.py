@@ -236,6 +236,7 @@ class DocumentHub:
             fresh_writer: allocates an unused writer id.
             schema: schema of the context.
         """
+        attempts = itertools.count()
 
         async def start() -> None:
             request = worker_pb2.StartEpoch(
@@ -246,8 +247,10 @@ class DocumentHub:
                 schema=schema,
                 node_id=self.node_id,
             )
+            is_repeated = next(attempts) > 0
             response = await self._port.ask(worker_pb2.Request(start_epoch=request))
-            if response.done.kept_aside:
+            is_answer_lost = is_repeated and not response.done.changed  # the last worker may have kept edits aside
+            if response.done.kept_aside or is_answer_lost:
                 self._on_kept_aside(document, response.done.kept_aside)
             merged = response.done.merged
             number = merged.number if merged.is_novel else 0
@@ -278,14 +281,15 @@ class DocumentHub:
         await asyncio.gather(*in_flight, return_exceptions=True)
 
     def _on_kept_aside(self, document: ContextId, count: int) -> None:
-        """End all waiting for a majority: the new epoch lacks edits, whose authors must send them again to learn it."""
+        """End all waiting for a majority: the new epoch may lack edits, so their authors must send them again."""
         error = Unavailable(
-            "the context was compacted, and this node could not convert all edits", reason=Reason.BEHIND
+            "the context was compacted, and this node may not have converted all edits", reason=Reason.BEHIND
         )
         self.acks.remove(document.guid, error)
         self.audience.end(document.guid, error)
-        extra = {"event": "context_edits_kept_aside", "guid": document.guid.hex(), "edits": count}
-        _log.warning("kept aside late edits of a context; `tallystick context late-edits` shows them", extra=extra)
+        if count:
+            extra = {"event": "context_edits_kept_aside", "guid": document.guid.hex(), "edits": count}
+            _log.warning("kept aside late edits of a context; `tallystick context late-edits` shows them", extra=extra)
 
     def _add_removal(self, guid: bytes, *, is_deleted: bool = False) -> None:
         async def remove() -> None:
