@@ -46,6 +46,8 @@ MEANINGS: Final = {
     "clock_jump": "The clocks of a majority jumped, or that of the only node: for an hour, nothing is removed by age",
     "clock_skew": "The clock of this node is `offset_ms` ahead of the clocks of a majority",
     "clocks_disagree": "No majority of the nodes' clocks agrees: retention removes nothing by age",
+    "context_edits_kept_aside": "This node could not convert `edits` late edits of the context `guid`; "
+    "`tallystick context late-edits` shows them",
     "contexts_put_aside": "The database of contexts was damaged (`why`); a new one is filled from the other nodes",
     "data_folder_kept": "This node was replaced and started again; `path` has the old content of its data folder",
     "data_lost": "This node returned without data that it had acknowledged; `command` replaces it",

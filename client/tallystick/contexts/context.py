@@ -269,7 +269,7 @@ class Context:
 
         Raises:
             Unavailable: this was not reached in time. The edits are kept, and sent later.
-            Refused: an edit was refused since the last flush; it is not part of the document.
+            Refused: edits were refused since the last flush. The error's attribute `refusals` has a `Refusal` for each.
         """
         await self._delivery.flush(ack, self._timeout_s if timeout_s is None else timeout_s)
         return self._link.standing.cursor
@@ -277,6 +277,15 @@ class Context:
     def on_refused(self, callback: Callable[[Refusal], None]) -> Callable[[], None]:
         """Call the function with each edit that is refused permanently. Return a function that unsubscribes it."""
         return self._state.refusals.listen(callback)
+
+    @property
+    def refused(self) -> Sequence[Refusal]:
+        """The refused edits, oldest first. They are kept, also in the local store, until `forget_refused` is called."""
+        return self._state.refusals.kept
+
+    def forget_refused(self) -> None:
+        """Drop the edits in `refused`, once the program has dealt with them."""
+        self._state.refusals.forget()
 
     # Watching.
 

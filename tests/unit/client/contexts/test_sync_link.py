@@ -206,7 +206,8 @@ async def test_an_epoch_that_began_while_the_replica_was_away(shared: Shared, cl
     async with client.context("plan", store=path) as plan:
         plan.map("tasks")["old"] = 1
         await plan.flush()
-        shared.acks = ()
+    async with client.context("plan", store=path) as plan:
+        plan._runner.cancel()  # offline: an edit that a node may have got is handed back instead
         plan.map("tasks")["old"] = 2
         plan.map("tasks")["offline"] = 3
         await plan.flush(ack="disk")
