@@ -148,6 +148,7 @@ class Resender:
             return None
         update = self._state.replica.doc.get_update(theirs or b"\x00")
         self._state.outbox.mark_all_sent()
+        self._state.on_sent(self._state.outbox.made_id)  # Otherwise a compaction could have them made again.
         for writer in dict.fromkeys(writer for writer, _ in held.pending):
             await self._reuse.sends(writer)
         return update

@@ -82,6 +82,8 @@ class UpdateSender:
                     self._stream.break_off(f"cannot record what was sent: {error.message}")
                     return
                 holding.on_sent(group.last_id)
+                if self._move is not None:  # Late edits have a queue of their own, and may now be stored too.
+                    holding.outbox.mark_all_sent()
                 await self._stream.send(context_pb2.SyncRequest(update=_message(group)))
                 continue
             since_s = (holding.outbox if self._move is None else self._move.queue).oldest_unacknowledged_s()

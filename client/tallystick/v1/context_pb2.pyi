@@ -565,6 +565,10 @@ Global___SyncOpen: _TypeAlias = SyncOpen  # noqa: Y015
 
 @_typing.final
 class SyncUpdate(_message.Message):
+    """With the writer id 0 and the cause "resent", `update` is a fragment of edits of any writers that the cluster has lost.
+    An empty fragment completes them, and is the only one that is acknowledged. Older nodes refuse such messages.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NUMBER_FIELD_NUMBER: _builtins.int

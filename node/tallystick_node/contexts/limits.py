@@ -66,6 +66,9 @@ DRAWN_WRITERS_END: Final = 2**41
 WEB_CAUSE: Final = "yjs"
 """`cause` of edits that come from Yjs clients."""
 
+RESENT_CAUSE: Final = "resent"
+"""`cause` of edits that the cluster had lost, and that a replica sent again."""
+
 LAST_WRITER: Final = core_limits.LAST_WRITER
 """The highest writer id: the largest integer that JavaScript represents exactly."""
 

@@ -133,7 +133,9 @@ class UpdateMerger:
             edit.flags.extend(self.schemas.flags(schema, loaded.row.life, loaded.row.number + 1, loaded.crdt, checked))
         stored = self._store(loaded, taken, admitted, deleted, edit, edits, now_unix_ms)
         if is_compared:
-            self.overlaps.compare_update(loaded.row, admitted.update, known, _author_of(admitted, edit, edits))
+            self.overlaps.compare_update(
+                loaded.row, admitted.update, known, _author_of(admitted, edit, edits), loaded.places
+            )
         is_checked = len(loaded.vector) <= own.CHECKED_WRITERS
         return worker_pb2.Merged(
             is_novel=True,
@@ -180,7 +182,8 @@ class UpdateMerger:
         )
         edits = (entry.to_edit() for entry in entries)
         # A Yjs client may have brought edits of an agent, which are recorded as its own.
-        return next((edit.actor for edit in edits if edit.writer == writer and edit.cause != limits.WEB_CAUSE), "")
+        brought = (limits.WEB_CAUSE, limits.RESENT_CAUSE)
+        return next((edit.actor for edit in edits if edit.writer == writer and edit.cause not in brought), "")
 
     def _encode_new_part(self, loaded: LoadedDocument, known: Mapping[int, int]) -> bytes:
         """Encode the new part of an update that repeats known clocks: the repeated part may be forged."""

@@ -24,6 +24,7 @@ from tallystick_node.contexts.hub.subscribers import EpochItem, ResyncItem, Upda
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services.limits import RETRY_EVERY_S, RETRY_S
 from tallystick_node.contexts.services.queries import DocumentQueries
+from tallystick_node.contexts.services.resent_edits import ResentEdits, is_fragment
 from tallystick_node.contexts.services.stream_limits import WriterStream
 from tallystick_node.contexts.services.stream_replies import QuorumAcks, StreamReplies
 from tallystick_node.contexts.services.update_pipeline import PendingUpdates, StreamDependencies, UpdatePipeline
@@ -66,6 +67,7 @@ class SyncStream:
         self._editing = UpdatePipeline(
             parts, record, actor, self._holder, self._subscription, self._outbox, self._quorum
         )
+        self._resent = ResentEdits(parts, self._document, actor, opening.state_vector, self._outbox)
         self._lacking_from: bytes | None = None
         """State vector from which to send a diff, or None if none is due."""
         self._held_state_vector = opening.state_vector
@@ -132,6 +134,8 @@ class SyncStream:
     async def _read(self, requests: AsyncIterator[context_pb2.SyncRequest]) -> None:
         async for request in requests:
             match request.WhichOneof("body"):
+                case "update" if is_fragment(request.update):
+                    await self._resent.take(request.update)
                 case "update":
                     await self._window.put(request.update)
                 case "resync":
