@@ -34,17 +34,19 @@ class DemoError(Exception):
 
 
 def run_agent(folder: Path, kill_at: str | None = None) -> tuple[list[str], bool]:
-    """Run the agent and show its output. Return its lines, and whether it was killed after the line `kill_at`."""
+    """Run the agent and show its output. Return its steps' lines, and whether it was killed after the line `kill_at`."""
     lines = []
-    with subprocess.Popen([sys.executable, "-u", PROGRAM], cwd=folder, stdout=subprocess.PIPE, text=True) as agent:
+    command = [sys.executable, "-u", PROGRAM]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as agent:
         deadline = threading.Timer(DEADLINE_S, agent.kill)
         deadline.start()
         try:
             for line in agent.stdout:
-                lines.append(line.rstrip())
-                if lines[-1] == kill_at:
+                if line.rstrip() == kill_at:
                     agent.kill()
-                print(f"     {lines[-1]}", flush=True)
+                if line.startswith(("drafting ", "sent ")):  # The other lines are Tallystick's log.
+                    lines.append(line.rstrip())
+                print(f"     {line.rstrip()}", flush=True)
             code = agent.wait()
         finally:
             deadline.cancel()

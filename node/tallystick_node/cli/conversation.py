@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from typing import TYPE_CHECKING
 
 import click
 from rich.text import Text
 
-from tallystick import Agent, Client, Invalid, Snapshot, TallystickError
+from tallystick import Invalid, Snapshot, TallystickError
 from tallystick._printable import one_line, printable
 from tallystick.integrations._conversations import MESSAGES, Conversation, conversation_of
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.output import console, write_json
+
+if TYPE_CHECKING:
+    from tallystick import Agent, Client
 
 _STYLES = {"user": "bold green", "assistant": "bold blue"}
 

@@ -83,8 +83,9 @@ def _differing(found: Verified) -> CliError:
 @ACTOR
 @connection_options
 def compact(connection: Connection, name: str, actor: str) -> None:
-    """Rebuild a context as a new epoch, without its history, deleted keys and writer ids.
+    """Rebuild a context as a new epoch.
 
+    This removes its history, its deleted keys and its writer ids.
     Edits wait meanwhile, and late ones may be handed back to their authors. To free space, prefer `trim`.
     """
     asyncio.run(_compact(connection, name, actor=actor))
@@ -137,7 +138,10 @@ async def _trim(connection: Connection, name: str) -> None:
 @click.option("--discard", is_flag=True, help="Delete the edits from the nodes after showing them.")
 @connection_options
 def late_edits(connection: Connection, name: str, discard: bool) -> None:
-    """Show the edits that nodes kept aside at a compaction, because they could not convert them."""
+    """Show the edits that a compaction has kept aside.
+
+    These are late edits that only one node held, and that it could not convert.
+    """
     asyncio.run(_late_edits(connection, name, discard=discard))
 
 

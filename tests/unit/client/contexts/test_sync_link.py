@@ -166,7 +166,7 @@ async def test_in_a_new_epoch_old_edits_go_first_and_later_ones_are_made_again(s
         plan.map("tasks")["unacknowledged"] = 2
         await shared.until_got(2)
         shared.start_epoch({"old": 1, "unacknowledged": 2})  # as if the node had carried it over
-        await until(lambda: plan._link.standing.is_draining)
+        await shared.until_got(3)  # A stream of its own sends the edit again.
         with plan.transaction("late"):
             plan.map("tasks")["later"] = 3
         assert plan.epoch == 1
@@ -193,7 +193,7 @@ async def test_a_flush_in_a_new_epoch_returns_the_cursor_of_the_new_document(sha
         plan.map("tasks")["unacknowledged"] = 2
         await shared.until_got(2)
         shared.start_epoch({"old": 1, "unacknowledged": 2})
-        await until(lambda: plan._link.standing.is_draining)
+        await shared.until_got(3)
         shared.ack(2, context_pb2.ACK_LEVEL_QUORUM)
         cursor = await plan.flush()
         assert cursor is not None and cursor.epoch == plan.epoch == 2
