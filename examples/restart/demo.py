@@ -34,7 +34,7 @@ class DemoError(Exception):
 
 
 def run_agent(folder: Path, kill_at: str | None = None) -> tuple[list[str], bool]:
-    """Run the agent and show its output. Return its steps' lines, and whether it was killed after the line `kill_at`."""
+    """Run the agent and show its output. Return its steps' lines, and whether it was killed after `kill_at`."""
     lines = []
     command = [sys.executable, "-u", PROGRAM]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as agent:

@@ -17,15 +17,17 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
-from tallystick._client import Client
 from tallystick._model.json import JSON, dumps, pointer
 from tallystick._model.log import Operation
 from tallystick.errors import NotFound, QuotaExceeded, Reason
 from tallystick.integrations._attempts import read_and_write
 from tallystick.integrations._values import pack, pack_all, payloads_of, unpack, unpack_all
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
 
 BLOCK_BYTES: Final = 1024 * 1024
 """A block takes no further items once it has this size."""

@@ -17,11 +17,13 @@ import base64
 import json
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from tallystick._client import Client
 from tallystick._model.json import JSON, PAYLOAD, PayloadRef, dumps
 from tallystick.errors import Invalid, Reason
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
 
 T = TypeVar("T")
 R = TypeVar("R")

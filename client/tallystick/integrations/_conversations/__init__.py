@@ -10,13 +10,15 @@ import struct
 import zlib
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from tallystick._client import Client
 from tallystick._model.json import JSON
-from tallystick.agents.agent import Agent
 from tallystick.integrations._conversations import a2a, langgraph, sessions
 from tallystick.integrations._conversations.messages import Conversation, Message, Source
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
+    from tallystick.agents.agent import Agent
 
 __all__ = ["MESSAGES", "Conversation", "Message", "conversation_of"]
 

@@ -7,13 +7,11 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import aclosing
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from tallystick._client import Client
 from tallystick._model.log import DecidedMutation, OperationKind
 from tallystick._model.names import quote
 from tallystick._printable import size
-from tallystick.agents.agent import Agent
 from tallystick.errors import Compacted
 from tallystick.integrations._conversations.messages import (
     Conversation,
@@ -25,6 +23,10 @@ from tallystick.integrations._conversations.messages import (
     text_of,
 )
 from tallystick.integrations._conversations.msgpack import unpack_plain
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
+    from tallystick.agents.agent import Agent
 
 USUAL_BYTES: Final = (
     b"msgpack\0\x87\xa1v\x04\xa2ts\xd9 20+00:00\xa2id\xd9$\xaechannel_values\x80\xb0channel_versions\xadversions_seen"

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tallystick._client import Client
 from tallystick._printable import size
-from tallystick.agents.agent import Agent
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
+    from tallystick.agents.agent import Agent
 
 
 class Source(NamedTuple):
