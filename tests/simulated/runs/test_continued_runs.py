@@ -165,6 +165,7 @@ def test_all_failures_of_one_gather_are_tried_again_together(world, has_cleanup)
                 await world.do("cleanup")
 
     assert world.play(batch) == ["ConnectionError", "ok"]
+    assert world.effects[has_cleanup:] == ["bad0", "bad1", "bad2", "bad3"]
 
 
 def test_a_group_of_failures_forgets_no_other(world):
@@ -477,12 +478,17 @@ def test_one_customer_does_not_get_the_failure_or_the_question_of_another(world)
     assert world.effects == [("ann", "none"), "bad stock", ("bob", "bad stock")]
 
 
-@pytest.mark.parametrize("is_once", [False, True])
-def test_the_same_call_wins_a_race_again(world, is_once):
-    @step(name="offer", once_per="supplier" if is_once else ())
-    async def offer(supplier, delay_s):
+@pytest.mark.parametrize("once", [(), ("s1",), ("s0", "s1", "s2", "s3")])
+def test_the_same_call_wins_a_race_again(world, once):
+    async def ask_supplier(supplier, delay_s):
         await asyncio.sleep(delay_s)
         return supplier
+
+    # The result of a step with `once_per` has to be fetched first, while the others are in memory.
+    plain, only_once = step(ask_supplier), step(name="offer", once_per="supplier")(ask_supplier)
+
+    def offer(supplier, delay_s):
+        return (only_once if supplier in once else plain)(supplier, delay_s)
 
     async def buy(agent):
         offers = [asyncio.create_task(offer(f"s{n}", delay_s)) for n, delay_s in enumerate([3, 1, 4, 2])]
