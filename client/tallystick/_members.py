@@ -173,7 +173,7 @@ class Members:
 
 
 def _check_members_hint(error: Undecided) -> Undecided:
-    return Undecided(f"{error.message}; check the members before you retry", metadata=error.metadata)
+    return Undecided(f"{error.message}; check the members before you retry", metadata=error.metadata, advice="")
 
 
 def _node_at(endpoint: str, members: Iterable[cluster_pb2.Member]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 from tallystick._model.json import JSONLike
+from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.runs.question import Question
 from tallystick.runs.questions import Questions
@@ -65,7 +66,11 @@ class QuestionMethods:
             Conflict: `QUESTION_ANSWERED`, it was already answered.
             Invalid: the answer does not fit the question.
         """
-        await self._questions.answer(id, value, agent, timeout_s, cause)
+        with if_undecided(
+            "Repeat the call: a question is answered only once. `Conflict` or `NotFound` then means that it has an "
+            "answer or has ended, perhaps by the first call."
+        ):
+            await self._questions.answer(id, value, agent, timeout_s, cause)
 
     async def withdraw(self, id: str, *, agent: str) -> None:  # noqa: A002
         """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
@@ -73,5 +78,7 @@ class QuestionMethods:
         Raises:
             NotFound: there is no such question.
         """
-        if not await self._questions.withdraw(agent, question_id=id):
+        with if_undecided("Repeat the call. It raises `NotFound` if the first call has ended the question."):
+            count = await self._questions.withdraw(agent, question_id=id)
+        if not count:
             raise NotFound(f"agent {agent!r} has no question with the id {id!r}", reason=Reason.QUESTION_NOT_FOUND)

@@ -627,7 +627,8 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.UNDECIDED: ErrorRule(
         Undecided,
         StatusCode.DEADLINE_EXCEEDED,
-        "Retry with the same idempotency key, or read the state to see whether the write was applied.",
+        "Retry with the same idempotency key if the call takes one, or read the state to see whether the write was "
+        "applied.",
     ),
     Reason.CORRUPT: ErrorRule(
         Corrupt,

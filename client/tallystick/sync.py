@@ -1022,7 +1022,9 @@ class SyncAgent:
             self._inner.delete(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)
         )
 
-    def erase(self, *, wait_s: float = 300.0, timeout_s: float | None = None) -> Erasure:
+    def erase(
+        self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Erasure:
         """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
 
         It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
@@ -1034,6 +1036,7 @@ class SyncAgent:
 
         Args:
             wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
+            idempotency_key: a repetition with the same key does not erase an agent that was created in between.
             timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
 
         Raises:
@@ -1042,7 +1045,7 @@ class SyncAgent:
             Invalid: this object is on a branch.
             Unavailable: `BEHIND`, not all nodes are upgraded to this version.
         """
-        return self._portal.run(self._inner.erase(wait_s=wait_s, timeout_s=timeout_s))
+        return self._portal.run(self._inner.erase(wait_s=wait_s, idempotency_key=idempotency_key, timeout_s=timeout_s))
 
     def outbox(
         self,
@@ -3722,18 +3725,24 @@ class SyncContext:
             self._inner.save_version(name, agent=agent, checkpoint=checkpoint, branch=branch, timeout_s=timeout_s)
         )
 
-    def restore(self, at: At, *, cause: str = "", timeout_s: float | None = None) -> bool:
+    def restore(
+        self, at: At, *, cause: str = "", idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> bool:
         """Restore an earlier content by a new edit, which merges like any other. Return whether anything changed.
 
         It returns once this replica has the edit. Earlier edits can't be undone after that.
 
         Args:
             at: a number of the answering node's update log, a time with a time zone, or the name of a version.
+            idempotency_key: as for `StoredContext.restore`: a repetition keeps the edits that were made in between.
 
         Raises:
             NotFound: that state is not stored.
+            Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
-        return self._portal.run(self._inner.restore(at, cause=cause, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.restore(at, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
 
     def show(self, at: At, *, timeout_s: float | None = None) -> JSON:
         """Return the content at a number, a time or a version, in the form of `to_json`.
@@ -3891,17 +3900,25 @@ class SyncStoredContext:
             )
         )
 
-    def restore(self, at: At, *, cause: str = "", timeout_s: float | None = None) -> tuple[bool, Cursor]:
+    def restore(
+        self, at: At, *, cause: str = "", idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> tuple[bool, Cursor]:
         """Restore an earlier content by a new edit. Return whether anything changed, and the node's cursor after it.
 
         A majority has the edit then.
 
+        Args:
+            idempotency_key: if one of the last 32 restores that changed the document had this key and this `at`, the
+                call changes nothing and returns True.
+
         Raises:
             NotFound: that state is not stored.
             Unavailable: no majority answers; nothing was restored.
-            Undecided: the content may have been restored.
+            Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
-        return self._portal.run(self._inner.restore(at, cause=cause, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.restore(at, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
 
     def trim(self, *, timeout_s: float | None = None) -> Sequence[NodeTrim]:
         """Drop the document's stored history on every node, and return what that did on each.
@@ -4505,12 +4522,18 @@ class SyncBoardView(Mapping[str, dict[str, Value]]):
         """
         return self._portal.run(self._inner.release(task, epoch, timeout_s=timeout_s))
 
-    def reopen(self, task: str, *, timeout_s: float | None = None) -> bool:
+    def reopen(self, task: str, *, idempotency_key: str | None = None, timeout_s: float | None = None) -> bool:
         """Let a finished task be claimed again. Return False if it was not finished. Its fields stay.
 
-        Raises: as `release`.
+        Args:
+            idempotency_key: if this board has seen the key, the call changes nothing and returns True, also if the task
+                was finished again in between. Use a key for one task only.
+
+        Raises:
+            Unavailable: no majority answers.
+            Undecided: the task may have been reopened: repeat the call with `metadata["idempotency_key"]`.
         """
-        return self._portal.run(self._inner.reopen(task, timeout_s=timeout_s))
+        return self._portal.run(self._inner.reopen(task, idempotency_key=idempotency_key, timeout_s=timeout_s))
 
     def claims(self, *, timeout_s: float | None = None) -> dict[str, ClaimInfo]:
         """Return the latest claim of each task, as known to a majority. Expired claims are included.

@@ -24,6 +24,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from tallystick._printable import size
 from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
+from tallystick._rpc.repeating import AS_IT_IS
 from tallystick.errors import (
     ERROR_DOMAIN,
     Corrupt,
@@ -145,7 +146,9 @@ class Retry:
             return self._damage or error
         metadata = {**error.metadata, "idempotency_key": self._key} if self._key else error.metadata
         final = Undecided(
-            f"an earlier attempt may have been applied; the last one failed with: {error.message}", metadata=metadata
+            f"an earlier attempt may have been applied; the last one failed with: {error.message}",
+            metadata=metadata,
+            advice=None if self._key else AS_IT_IS,
         )
         final.__cause__ = error
         return final

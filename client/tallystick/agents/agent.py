@@ -353,7 +353,9 @@ class Agent(HistoryRemover):
         await self._withdraw_questions(None)
         return convert.revision(answer.revision)
 
-    async def erase(self, *, wait_s: float = 300.0, timeout_s: float | None = None) -> Erasure:
+    async def erase(
+        self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Erasure:
         """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
 
         It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
@@ -365,6 +367,7 @@ class Agent(HistoryRemover):
 
         Args:
             wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
+            idempotency_key: a repetition with the same key does not erase an agent that was created in between.
             timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
 
         Raises:
@@ -376,7 +379,10 @@ class Agent(HistoryRemover):
         if not wait_s >= 0:
             raise Invalid("wait_s must be at least 0 seconds", metadata={"field": "wait_s"})
         request = erasure_pb2.EraseAgentRequest(
-            agent=self._ref, idempotency_key=self._calls.key(None), epoch=self._fence.epoch, actor=self._actor
+            agent=self._ref,
+            idempotency_key=self._calls.key(idempotency_key),
+            epoch=self._fence.epoch,
+            actor=self._actor,
         )
         with needs_upgraded_nodes("erasing an agent"):
             answer = await self._write(lambda node: node.erasures.EraseAgent, request, timeout_s)

@@ -9,6 +9,7 @@ from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.log import Revision
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._rpc.repeating import if_undecided
 from tallystick.agents.state_writer import StateWriter
 from tallystick.errors import Invalid
 from tallystick.retention import CompactedLog, compacted_of
@@ -89,7 +90,13 @@ class HistoryRemover(StateWriter):
         request = retention_pb2.CompactLogRequest(agent=self._ref, before=before, actor=self._actor)
         total: CompactedLog | None = None
         while True:
-            with needs_upgraded_nodes("compacting a log"):
+            with (
+                needs_upgraded_nodes("compacting a log"),
+                if_undecided(
+                    "Repeat the call with `before`. Without it, the call also removes the history that was written "
+                    "since."
+                ),
+            ):
                 answer = await self._calls.write(
                     lambda node: node.retention.CompactLog, request, key="", timeout_s=timeout_s
                 )

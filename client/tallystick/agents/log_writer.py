@@ -17,6 +17,7 @@ from tallystick._model.json import JSON, JSONLike, ObjectLike, check_text, decod
 from tallystick._model.listings import LeaseInfo
 from tallystick._model.log import MAIN, Appended, Checkpoint, Consistency, Mutation, Operation, Revision
 from tallystick._rpc.calls import AnswerT, Calls, Method
+from tallystick._rpc.repeating import if_undecided
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
 from tallystick.agents.checkpoint_requests import checkpoint_request, separate_checkpoint
 from tallystick.agents.log_reader import LogReader
@@ -215,7 +216,8 @@ class LogWriter(LogReader):
         if chain is None:
             return None
         await self._migrator().check_registered(chain, timeout_s)
-        return await self._migrator().bring(chain, chain.version, timeout_s)
+        with if_undecided():
+            return await self._migrator().bring(chain, chain.version, timeout_s)
 
     async def record(
         self,

@@ -27,8 +27,9 @@ from tallystick.contexts.registry import Contexts
 from tallystick.contexts.rejected_edits import Refusal
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.resolve_overlaps import OverlapResolver, Resolver
+from tallystick.contexts.restore_keys import RestoreNotReceived, new_restore_key
 from tallystick.contexts.seed import as_json
-from tallystick.contexts.snapshot_reader import At, SnapshotReader
+from tallystick.contexts.snapshot_reader import At, SnapshotReader, at_message
 from tallystick.contexts.store import Store
 from tallystick.contexts.stored_context import StoredContext
 from tallystick.contexts.subscribers import ChangeOrLagged, Subscribers
@@ -93,6 +94,7 @@ class Context:
         )
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store)
         self._delivery = Delivery(self.name, self._state, store, self._link.standing, self._link.seek_majority)
+        self._writer_ids = writers
         self._stored = StoredContext(calls, contexts, writers, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
         self._presence = ReplicaPresence(
@@ -396,24 +398,31 @@ class Context:
             name, after=cursor, agent=agent, checkpoint=checkpoint, branch=branch, timeout_s=timeout_s
         )
 
-    async def restore(self, at: At, *, cause: str = "", timeout_s: float | None = None) -> bool:
+    async def restore(
+        self, at: At, *, cause: str = "", idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> bool:
         """Restore an earlier content by a new edit, which merges like any other. Return whether anything changed.
 
         It returns once this replica has the edit. Earlier edits can't be undone after that.
 
         Args:
             at: a number of the answering node's update log, a time with a time zone, or the name of a version.
+            idempotency_key: as for `StoredContext.restore`: a repetition keeps the edits that were made in between.
 
         Raises:
             NotFound: that state is not stored.
+            Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
         await self.flush(timeout_s=timeout_s)
-        changed, cursor = await self._stored.restore(at, cause=cause, timeout_s=timeout_s)
+        key = idempotency_key or await new_restore_key(self._writer_ids, at_message(at), timeout_s)
+        changed, cursor = await self._stored.restore(at, cause=cause, idempotency_key=key, timeout_s=timeout_s)
         try:
             async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):
                 await self._state.until_received(cursor.state_vector)
         except TimeoutError:
-            raise Unavailable("the content was restored, but this replica has not received it yet") from None
+            raise RestoreNotReceived(
+                "the content was restored, but this replica has not received it yet", metadata={"idempotency_key": key}
+            ) from None
         self._state.replica.forget_undo()
         return changed
 

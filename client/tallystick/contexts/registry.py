@@ -16,12 +16,14 @@ from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.repeating import if_undecided
 from tallystick.agents.log_reader import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
 from tallystick.errors import AlreadyExists, Reason
 from tallystick.v1 import common_pb2, context_pb2
 
+_WITH_GUID: Final = 'Repeat the call with `guid=bytes.fromhex(error.metadata["guid"])`.'
 MAX_DELETED: Final = 1000
 """Number of deleted documents that a client remembers; the oldest are forgotten first."""
 
@@ -112,9 +114,10 @@ class Contexts:
             seed=seed,
         )
         try:
-            answer = await self._calls.write(
-                lambda node: node.contexts.CreateContext, request, key=request.guid.hex(), timeout_s=timeout_s
-            )
+            with if_undecided(_WITH_GUID, guid=request.guid.hex()):
+                answer = await self._calls.write(
+                    lambda node: node.contexts.CreateContext, request, key=request.guid.hex(), timeout_s=timeout_s
+                )
         except AlreadyExists as error:
             if not exist_ok or error.reason is not Reason.CONTEXT_EXISTS:
                 raise
@@ -128,9 +131,10 @@ class Contexts:
             found = await self.describe(name, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
             guid = found.guid
         request = context_pb2.DeleteContextRequest(context=self._ref(name), guid=guid, actor=self._actor)
-        answer = await self._calls.write(
-            lambda node: node.contexts.DeleteContext, request, key=guid.hex(), timeout_s=timeout_s
-        )
+        with if_undecided(_WITH_GUID, guid=guid.hex()):
+            answer = await self._calls.write(
+                lambda node: node.contexts.DeleteContext, request, key=guid.hex(), timeout_s=timeout_s
+            )
         self._saw(answer.revision)
         self._deleted[guid] = None
         if len(self._deleted) > MAX_DELETED:

@@ -10,6 +10,7 @@ from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.repeating import if_undecided
 from tallystick.agents.log_reader import PAGE
 from tallystick.contexts.node_records import (
     BlameLine,
@@ -32,6 +33,7 @@ from tallystick.contexts.node_records import (
 )
 from tallystick.contexts.presence import Presence
 from tallystick.contexts.registry import Contexts
+from tallystick.contexts.restore_keys import new_restore_key, writer_of
 from tallystick.contexts.snapshot_reader import At, SnapshotReader, at_message
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Invalid, Unavailable
@@ -220,32 +222,42 @@ class StoredContext:
             request.agent.CopyFrom(common_pb2.AgentRef(namespace=self._ref.namespace, agent=agent, branch=branch))
         if after is not None:
             request.after.CopyFrom(after.message())
-        answer = await self._calls.write(lambda node: node.contexts.SaveVersion, request, key="", timeout_s=timeout_s)
+        with if_undecided(
+            "Repeat the call as it is. If the first call saved the version and the document was edited since, it "
+            "raises `AlreadyExists`; `versions` shows who saved it and when."
+        ):
+            answer = await self._calls.write(
+                lambda node: node.contexts.SaveVersion, request, key="", timeout_s=timeout_s
+            )
         self._calls.session.saw(answer.version.revision)
         return version(answer.version)
 
-    async def restore(self, at: At, *, cause: str = "", timeout_s: float | None = None) -> tuple[bool, Cursor]:
+    async def restore(
+        self, at: At, *, cause: str = "", idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> tuple[bool, Cursor]:
         """Restore an earlier content by a new edit. Return whether anything changed, and the node's cursor after it.
 
         A majority has the edit then.
 
+        Args:
+            idempotency_key: if one of the last 32 restores that changed the document had this key and this `at`, the
+                call changes nothing and returns True.
+
         Raises:
             NotFound: that state is not stored.
             Unavailable: no majority answers; nothing was restored.
-            Undecided: the content may have been restored.
+            Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
         check_text(cause=cause)
+        point = at_message(at)
+        key = idempotency_key or await new_restore_key(self._writers, point, timeout_s)
         request = context_pb2.RestoreContextRequest(
-            context=self._ref,
-            at=at_message(at),
-            writer=await self._writers.take(timeout_s=timeout_s),
-            actor=self._actor,
-            cause=cause or "restore",
+            context=self._ref, at=point, writer=writer_of(key, point), actor=self._actor, cause=cause or "restore"
         )
         answer = await self._calls.write(
             lambda node: node.contexts.RestoreContext,
             request,
-            key="",
+            key=key,
             timeout_s=timeout_s,
             to_leader=not isinstance(at, int),  # numbers are those of the node that returned the history
         )
@@ -282,9 +294,13 @@ class StoredContext:
             Unavailable: the voters' documents are not identical yet, or there is no majority.
         """
         request = context_pb2.CompactContextRequest(context=self._ref, actor=self._actor)
-        answer = await self._calls.write(
-            lambda node: node.contexts.CompactContext, request, key="", timeout_s=timeout_s
-        )
+        with if_undecided(
+            "Look at the `epoch` of `describe_context` first: if it has risen, the context was compacted, and a "
+            "repetition would compact it again."
+        ):
+            answer = await self._calls.write(
+                lambda node: node.contexts.CompactContext, request, key="", timeout_s=timeout_s
+            )
         self._calls.session.saw(answer.info.revision)
         self._calls.contexts_session.saw(answer.info.revision)
         return compaction(answer)

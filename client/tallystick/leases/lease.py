@@ -25,6 +25,7 @@ from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.environment import SystemEnvironment
+from tallystick._rpc.repeating import if_undecided
 from tallystick._watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.abandoned import AbandonedLease
@@ -307,7 +308,11 @@ class Lease:
             sent_s = clock()
             asked = self._calls.write(lambda node: node.leases.AcquireLease, request, key=self._holder, timeout_s=None)
             try:
-                answer = await self._calls.background.finish(asked, self._release_abandoned, self._ref.agent)
+                with if_undecided(
+                    "The lease may be held until its `ttl_s` has passed. Acquire it again, with a `wait_s` of that "
+                    "length."
+                ):
+                    answer = await self._calls.background.finish(asked, self._release_abandoned, self._ref.agent)
             except Conflict as held:
                 if held.reason is not Reason.LEASE_HELD:
                     raise

@@ -22,6 +22,7 @@ from typing import Final, Self, TypeVar
 from tallystick._model.json import JSON, JSONLike
 from tallystick._model.log import Mutation, Operation, Snapshot
 from tallystick._rpc.cancellation import run_uncancelled
+from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.retry import wait_s
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.history.merge import MergeResolver
@@ -186,7 +187,10 @@ class Outbox:
                     self._wake.set()
                     return Written(number, None)
                 async with self._busy:
-                    return await self._send_added(number)
+                    with if_undecided(
+                        "Do not append the entry again: the outbox has it, and sends it first. `flush` waits for that."
+                    ):
+                        return await self._send_added(number)
             except asyncio.CancelledError:
                 self._wake.set()  # the entry is stored, and the background task sends it
                 raise
@@ -206,7 +210,8 @@ class Outbox:
             Unavailable, Undecided: no majority answers.
         """
         async with self._busy:
-            interference = await self._send(timeout_s)
+            with if_undecided():
+                interference = await self._send(timeout_s)
             if interference is not None:
                 raise interference
             await self._shorten()
@@ -228,11 +233,12 @@ class Outbox:
             Unavailable, Undecided: no majority answers; entries that are not committed stay in the outbox.
         """
         async with self._adding, self._busy:
-            interference = await self._send(timeout_s, has_report=True)
-            reconciler = self._reconciler(timeout_s)
-            if interference is not None:
-                await self._reconcile_entries(reconciler, interference, on_interference)
-            return await self._end_round(reconciler, timeout_s)
+            with if_undecided():
+                interference = await self._send(timeout_s, has_report=True)
+                reconciler = self._reconciler(timeout_s)
+                if interference is not None:
+                    await self._reconcile_entries(reconciler, interference, on_interference)
+                return await self._end_round(reconciler, timeout_s)
 
     async def discard(self, *numbers: int) -> None:
         """Remove refused entries: those with these numbers, or all."""

@@ -21,6 +21,7 @@ from tallystick._model.schemas import (
     subject_message,
 )
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Invalid
 from tallystick.schemas.bulk_migration import CONCURRENCY, MAX_CONCURRENCY, BulkMigration
 from tallystick.schemas.migration_results import MigrationReport, OnProgress
@@ -85,7 +86,13 @@ class Schemas:
             compatibility=_number(compatibility),
             actor=self._actor,
         )
-        answer = await self._calls.write(lambda node: node.schemas.RegisterSchema, request, key="", timeout_s=timeout_s)
+        with if_undecided(
+            "Repeat the call. Unless it names a `version`, look at `get` first: if another program has registered a "
+            "schema meanwhile, this one would become a further version."
+        ):
+            answer = await self._calls.write(
+                lambda node: node.schemas.RegisterSchema, request, key="", timeout_s=timeout_s
+            )
         self._calls.session.saw(answer.schema.revision)
         return schema_of(answer.schema, replayed=answer.replayed)
 

@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import Literal, Self, TypeAlias
 
 from tallystick._model.json import JSONLike, check_text, encode
+from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Conflict, Reason
 from tallystick.steps.requests import StepRequests
 from tallystick.v1 import step_pb2
@@ -79,7 +80,8 @@ class Turn:
 
     async def _end(self, turn: int, note: JSONLike = None) -> None:
         request = step_pb2.EndTurnRequest(turn=turn, note=encode(note), cause=self._cause)
-        answer = await self._writer.write(lambda node: node.steps.EndTurn, request, self._timeout_s)
+        with if_undecided("End the turn again. `Conflict` then means that it has ended, perhaps by the first call."):
+            answer = await self._writer.write(lambda node: node.steps.EndTurn, request, self._timeout_s)
         self._writer.calls.session.saw(answer.revision)
 
     async def _start(self, abandons: int) -> int:
@@ -87,6 +89,9 @@ class Turn:
 
     async def _send_begin(self, abandons: int) -> int:
         request = step_pb2.BeginTurnRequest(abandons=abandons, note=encode(self._note), cause=self._cause)
-        answer = await self._writer.write(lambda node: node.steps.BeginTurn, request, self._timeout_s)
+        with if_undecided(
+            "The turn may be open. Begin a turn again with `on_open='resume'`, which continues it if so."
+        ):
+            answer = await self._writer.write(lambda node: node.steps.BeginTurn, request, self._timeout_s)
         self._writer.calls.session.saw(answer.revision)
         return answer.turn

@@ -29,6 +29,7 @@ from tallystick._model.log import (
 )
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.repeating import if_undecided
 from tallystick.branches import fork_team
 from tallystick.errors import Invalid, NotFound, Reason, Refused
 from tallystick.history.earlier_attempt import KeyedWrite
@@ -146,9 +147,13 @@ class Team:
             taken=convert.revision_message(cut.revision),  # a retry must not delete a newer checkpoint of that name
             actor=self._actor,
         )
-        answer = await self._calls.write(
-            lambda node: node.teams.DeleteTeamCheckpoint, request, key="", timeout_s=timeout_s
-        )
+        with if_undecided(
+            "Repeat the call, unless the name may have been used again since. It raises `NotFound` if the first call "
+            "has deleted the checkpoint."
+        ):
+            answer = await self._calls.write(
+                lambda node: node.teams.DeleteTeamCheckpoint, request, key="", timeout_s=timeout_s
+            )
         self._calls.session.saw(answer.revision)
         return convert.revision(answer.revision)
 

@@ -85,7 +85,8 @@ def failure_for(error: TallystickError | ConfigError | OSError) -> CliError:
         return CliError(f"{where}{error.strerror or error}", code)
     if "tls" in error.metadata or error.metadata.get("field") == "tls":  # the message says what to do
         return CliError(str(error), _code_of(error))
-    is_general = error.advice == REASONS[error.reason].advice
+    # The advice of any `Undecided` is about calls and their arguments.
+    is_general = type(error) is Undecided or error.advice == REASONS[error.reason].advice
     advice = _FOR_COMMANDS.get(error.reason, error.advice) if is_general else error.advice
     return CliError(str(error), _code_of(error), advice)
 

@@ -11,6 +11,7 @@ import pytest
 from tallystick import Client, Invalid, Reason, Undecided, ops
 from tallystick.history import earlier_attempt
 from tallystick.testing import SimCluster, flaky
+from tests.simulated.harness.lost_answers import lost_answer
 
 pytestmark = pytest.mark.slow
 
@@ -84,6 +85,20 @@ def test_a_key_is_found_far_back_and_refused_for_another_call(monkeypatch: pytes
             await agent.get_state()
             assert (await agent.edit(state | {"by": "ann"}, idempotency_key="e")).seq == edited.seq
             assert await agent.get_state() == {"a": 1, "b": 1, "later": 1, "by": "bob"}
+
+    with SimCluster(nodes=1, seed=1) as cluster:
+        cluster.run(scenario)
+
+
+def test_a_repeated_erasure_keeps_an_agent_that_was_created_in_between() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client:
+            agent = client.agent("customer")
+            await agent.append(ops.set("/old", 1))
+            error = await lost_answer(client, "EraseAgent", agent.erase(wait_s=0))
+            await agent.append(ops.set("/new", 1))
+            await agent.erase(wait_s=0, idempotency_key=error.metadata["idempotency_key"])
+            assert (await agent.read()).state == {"new": 1}
 
     with SimCluster(nodes=1, seed=1) as cluster:
         cluster.run(scenario)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Final, cast
 
+from tallystick._rpc.repeating import if_undecided
 from tallystick.contexts.views.claims import Claim, ClaimInfo, Claims, check_task
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
 from tallystick.contexts.views.replica_access import ReplicaAccess
@@ -132,14 +133,23 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
             Unavailable: no majority answers.
             Undecided: the claim may have been ended.
         """
-        return await self._open_claims().remove(check_task(task, self._path), timeout_s, epoch=epoch)
+        with if_undecided("Repeat the call as it is. It returns False if the first call has ended the claim."):
+            return await self._open_claims().remove(check_task(task, self._path), timeout_s, epoch=epoch)
 
-    async def reopen(self, task: str, *, timeout_s: float | None = None) -> bool:
+    async def reopen(self, task: str, *, idempotency_key: str | None = None, timeout_s: float | None = None) -> bool:
         """Let a finished task be claimed again. Return False if it was not finished. Its fields stay.
 
-        Raises: as `release`.
+        Args:
+            idempotency_key: if this board has seen the key, the call changes nothing and returns True, also if the task
+                was finished again in between. Use a key for one task only.
+
+        Raises:
+            Unavailable: no majority answers.
+            Undecided: the task may have been reopened: repeat the call with `metadata["idempotency_key"]`.
         """
-        return await self._open_claims().remove(check_task(task, self._path), timeout_s, epoch=None)
+        return await self._open_claims().remove(
+            check_task(task, self._path), timeout_s, epoch=None, key=idempotency_key
+        )
 
     async def claims(self, *, timeout_s: float | None = None) -> dict[str, ClaimInfo]:
         """Return the latest claim of each task, as known to a majority. Expired claims are included.

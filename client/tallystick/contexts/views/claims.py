@@ -33,6 +33,7 @@ from tallystick import ops
 from tallystick._model.json import JSON, JSONLike, pointer
 from tallystick._model.log import Appended, Consistency, Operation, Snapshot
 from tallystick._rpc.background import Background
+from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.contexts.views.values import SAFE_INT, check_text
 from tallystick.errors import Conflict, Invalid, Overloaded, Reason, StaleOwner
 
@@ -45,6 +46,8 @@ MAX_TTL_S: Final = 24 * 3600.0
 NEVER: Final = SAFE_INT
 """`until_unix_ms` of a finished task."""
 
+_UNREACHED_SEQ: Final = 2**53 - 1
+_LET_EXPIRE: Final = "The claim expires by itself. To end it sooner, call the board's `release` with its epoch."
 ATTEMPTS: Final = 64
 """Number of attempts of an operation when other clients change the claims at the same time."""
 
@@ -67,6 +70,7 @@ class ClaimsLog(Protocol):
         *operations: Operation,
         cause: str = "",
         expected_seq: int | None = None,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended:
         """See `Agent.append`."""
@@ -299,15 +303,22 @@ class Claims:
 
         return await self._background.complete(self._step(claim.task, "release", step, timeout_s)) is not None
 
-    async def remove(self, task: str, timeout_s: float | None, *, epoch: int | None) -> bool:
+    async def remove(self, task: str, timeout_s: float | None, *, epoch: int | None, key: str | None = None) -> bool:
         """End the claim with this epoch, or reopen a finished task without one; see `BoardView`."""
+        if key and await self._was_used(key, task, timeout_s):
+            return True
 
         def step(_: int, held: ClaimInfo | None) -> Operation | None:
             if held is None or (not held.is_finished if epoch is None else held.is_finished or held.epoch != epoch):
                 return None
             return ops.delete(pointer(task))
 
-        is_done = await self._step(task, "release" if epoch else "reopen", step, timeout_s) is not None
+        try:
+            is_done = await self._append(task, "release" if epoch else "reopen", step, timeout_s, key) is not None
+        except Invalid as error:
+            if error.reason is not Reason.KEY_REUSED:
+                raise
+            is_done = True  # the first attempt arrived during this call
         own = self._held.get(task)
         if is_done and isinstance(own, Claim) and own.epoch == epoch:
             own.end()
@@ -345,12 +356,36 @@ class Claims:
         epoch = await self._step(task, "claim", step, timeout_s)
         return Claim(self, task, epoch or 0, ends_at_s)
 
+    async def _was_used(self, key: str, task: str, timeout_s: float | None) -> bool:
+        """Return whether the log knows a key, by an append that is always refused, and so does not use it up."""
+        try:
+            await self._log.append(
+                ops.delete(pointer(task)), expected_seq=_UNREACHED_SEQ, idempotency_key=key, timeout_s=timeout_s
+            )
+        except (Conflict, Invalid) as error:
+            if error.reason not in (Reason.SEQ_CONFLICT, Reason.KEY_REUSED):
+                raise
+            return error.reason is Reason.KEY_REUSED
+        raise AssertionError("an append beyond the end of the log was applied")
+
     async def _step(
         self,
         task: str,
         word: str,
         step: Callable[[int, ClaimInfo | None], Operation | None],
         timeout_s: float | None,
+    ) -> int | None:
+        """Do as `_append`, for a call that takes no key."""
+        with if_undecided(_LET_EXPIRE if word == "release" else AS_IT_IS):
+            return await self._append(task, word, step, timeout_s, None)
+
+    async def _append(
+        self,
+        task: str,
+        word: str,
+        step: Callable[[int, ClaimInfo | None], Operation | None],
+        timeout_s: float | None,
+        key: str | None,
     ) -> int | None:
         """Append what `step` returns for the next epoch and the current claim. Return that epoch, or None for None."""
         for _ in range(ATTEMPTS):
@@ -361,7 +396,11 @@ class Claims:
                 return None
             try:
                 await self._log.append(
-                    operation, cause=f"{word}:{task}"[:TASK_CHARS], expected_seq=snapshot.seq, timeout_s=timeout_s
+                    operation,
+                    cause=f"{word}:{task}"[:TASK_CHARS],
+                    expected_seq=snapshot.seq,
+                    idempotency_key=key,
+                    timeout_s=timeout_s,
                 )
             except Conflict:
                 continue  # another client changed the claims: read them again

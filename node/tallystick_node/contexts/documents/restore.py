@@ -2,7 +2,7 @@
 
 - The changes are made in a copy, under a new writer id, and merged like any edit: limits apply, and concurrent edits
   merge with them.
-- The mark of the last restored version names its request, by the writer id that the client sent: a repeated request
+- Marks in the reserved root name the last restores, by the writer ids that the clients sent: a repeated request
   changes nothing. The edit has a writer id of its own, since another node that gets the repeated request before the
   edit would write other content under the same id. Until all nodes accept drawn ids, it has the client's.
 - Entries of the reserved root, which declare the kinds of roots, are never removed: other clients may use them. The
@@ -13,8 +13,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from pycrdt import Map
 
@@ -41,6 +42,11 @@ from tallystick_node.contexts.documents.queries import DocumentReader, content_o
 from tallystick_node.contexts.documents.to_json import RESERVED_ROOT, check_readable, roots_of
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.updates.validation import UpdateSender
+
+KEPT_REQUESTS: Final = 32
+"""Number of restores of a document whose repetition is recognized."""
+_RESTORED_BEFORE: Final = "restored_before"
+"""The mark that names those before the last one. Older nodes compare `RESTORED` as a whole, so it has only the last."""
 
 
 class Restorer:
@@ -73,7 +79,7 @@ class Restorer:
         edit = restore.edit
         if restore.draws_writer:
             marks = roots_of(loaded.crdt).get(RESERVED_ROOT)
-            if _items(marks).get(RESTORED) == str(restore.writer):
+            if str(restore.writer) in _requests(marks):
                 merged = worker_pb2.Merged(number=loaded.row.number, state_vector=loaded.crdt.state_vector())
                 return worker_pb2.Done(changed=True, merged=merged)
             edit.writer = self._draw_writer(loaded)
@@ -141,7 +147,16 @@ def _restore_roots(copy: Crdt, wanted: Crdt, request: str) -> None:
         copy.doc.unobserve(subscription)
     if changes:
         marks: Map[object] = copy.doc.get(RESERVED_ROOT, type=Map)
+        if earlier := _requests(marks)[: KEPT_REQUESTS - 1]:
+            marks[_RESTORED_BEFORE] = " ".join(earlier)
         marks[RESTORED] = request
+
+
+def _requests(marks: object) -> list[str]:
+    """Return the writer ids of the last restores, newest first. Any client can write the marks, so they are cut."""
+    items = _items(marks)
+    texts = (text for key in (RESTORED, _RESTORED_BEFORE) if isinstance(text := items.get(key), str))
+    return re.findall(r"[0-9]{1,20}", " ".join(text[: 21 * KEPT_REQUESTS] for text in texts))
 
 
 def _restore_contents(copy: Crdt, wanted: Crdt) -> None:

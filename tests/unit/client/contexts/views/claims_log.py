@@ -73,6 +73,7 @@ class Program:
         *operations: Operation,
         cause: str = "",
         expected_seq: int | None = None,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended:
         await self._reach()
