@@ -37,8 +37,8 @@ def used_agent_outside_steps(place: str) -> None:
 def call_was_cancelled(label: str) -> None:
     """The run's code has cancelled a call, and continues."""
     warn_once(
-        f"the call of {label} was cancelled and the run continued. A run does not remember that, so after a restart the "
-        "call is made again and may succeed. For a time limit, use timeout_s instead of asyncio.wait_for"
+        f"the call of {label} was cancelled and the run continued. A run does not remember that, so after a restart "
+        "the call is made again and may succeed. For a time limit, use timeout_s instead of asyncio.wait_for"
     )
 
 

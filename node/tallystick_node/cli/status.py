@@ -14,6 +14,7 @@ from rich.text import Text
 
 import tallystick
 from tallystick import ContextsStatus, EndpointStatus, NodeStatus, Reason, Role
+from tallystick._folder.files import folder_from
 from tallystick._printable import printable
 from tallystick.errors import REASONS, Unavailable
 from tallystick_node.cli.cluster_views import disagreement
@@ -63,7 +64,9 @@ def status(connection: Connection, watch: bool, interval_s: float) -> None:
 async def _once(connection: Connection) -> None:
     async with connection.open() as client:
         found = await _ask(client, connection)
-        if disagreement(_answers(found)) is not None:  # possibly an election: a leader without a majority steps down
+        # There may be an election: a leader without a majority steps down, and a folder's node has just been started.
+        is_starting = folder_from(connection.endpoints) is not None and not _leaders(found)
+        if is_starting or disagreement(_answers(found)) is not None:
             await asyncio.sleep(_ELECTION_S)
             found = await _ask(client, connection)
     if connection.as_json:

@@ -16,6 +16,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
+from tallystick_node.sim.idle_contacts import settled_contact_checks
 from tallystick_node.sim.idle_node import IdleNode, Periodic
 from tallystick_node.sim.idle_renewals import futile_renewals
 from tallystick_node.sim.idle_timers import SortedTimers, sort_timers, wakes_task
@@ -86,7 +87,11 @@ class IdleSkipper:
             return False
         soon_s = self._loop.now_s + LONG_S
         soon = {each for each in self._loop.timers() if each.when_s < soon_s and not each.process and wakes_task(each)}
-        return not soon or soon <= futile_renewals(self._loop, self._is_unreachable).keys()
+        if soon:
+            soon -= futile_renewals(self._loop, self._is_unreachable).keys()
+        if soon:
+            soon -= settled_contact_checks(self._loop, self._idle_nodes() or {}, self._is_unreachable)
+        return not soon
 
     def _idle_nodes(self) -> dict[str, IdleNode] | None:
         found = {}

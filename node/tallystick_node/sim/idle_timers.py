@@ -28,6 +28,7 @@ from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.sim.channel import SimChannel
+from tallystick_node.sim.idle_contacts import settled_contact_checks
 from tallystick_node.sim.idle_node import IdleNode, Periodic
 from tallystick_node.sim.idle_renewals import futile_renewals, is_cut_off
 from tallystick_node.sim.loop import Due, SimLoop, State
@@ -93,11 +94,12 @@ def sort_timers(
     """Sort the loop's timers. `is_unreachable` tells whether connecting from one place to another must fail."""
     tasks = {getattr(task, "_fut_waiter", None): task for task in asyncio.all_tasks(loop)}
     found = SortedTimers(futile=futile_renewals(loop, is_unreachable))
+    repeated = found.futile.keys() | settled_contact_checks(loop, nodes, is_unreachable)
     for timer in loop.timers():
         process, owner = timer.process, getattr(timer.callback, "__self__", None)
         if process is not None and process.state is not State.RUNS:
             continue
-        if timer in found.futile or (
+        if timer in repeated or (
             isinstance(owner, SimChannel) and is_unreachable(owner._place, owner._address.rpartition(":")[0])
         ):
             found.repeating.append(timer)

@@ -51,7 +51,11 @@ async def test_with_require_encryption_a_plain_node_gets_nothing_until_it_has_a_
         set_keys(cluster, "d", keys.flags)
         await cluster.start("d")
         await cluster.wait_equal()
-        assert not await alarms()
+
+        async def has_no_alarm():
+            return not await alarms()
+
+        await until(has_no_alarm)  # The node looks at its members only from time to time.
     assert not files_with(secret, tmp_path / "d")
 
 

@@ -18,6 +18,7 @@ from tests.cluster.harness.backup import back_up, restore_words, restored, tally
 from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.load import Writer, progress, writing
 from tests.cluster.harness.members import CHANGE_S, add, caught_up, promote
+from tests.wait import until
 
 RELEASED = Path(__file__).parents[2] / "released"
 SCHEMA = {"type": "object", "properties": {"total": {"type": "integer"}}}
@@ -151,6 +152,11 @@ async def test_one_of_three_nodes_is_left_and_makes_a_new_cluster(tmp_path: Path
         async with client.context("plan") as context:
             context.map("tasks")["first"] = "open"
             await context.flush()
+
+        async def all_have_the_edit() -> bool:  # `flush` waits for a majority, and any one node may be left
+            return (await client.verify_contexts()).equal
+
+        await until(all_have_the_edit)
         async with writing([client]) as writers:
             await progress(writers)
             leader = await cluster.wait_for_leader()

@@ -204,6 +204,23 @@ def test_open_documents_go_on_after_a_day_and_edits_meet_after_a_partition():
     assert run(scenario, contexts=True)[0] == {"tasks": {"early": 1, "late": 2}}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_day_is_skipped_while_a_document_watches_its_node(is_cut):
+    async def scenario(cluster):
+        async with cluster.connect() as one, one.context("plan") as mine:
+            await cluster.sleep(20)
+            own = mine._link._stream.endpoint.address.rpartition(":")[0]
+            if is_cut:
+                cluster.partition([own])
+            mine.map("tasks")["early"] = 1
+            await cluster.sleep(DAY_S)
+            async with cluster.connect(nodes=cluster.others(own)) as two, two.context("plan") as yours:
+                return yours.to_json()
+
+    assert run(scenario, contexts=True)[0] == {"tasks": {"early": 1}}
+
+
 UNSTEADY = {
     "delay": lambda cluster: cluster.delay("clients", "a", 0.3),
     "loss": lambda cluster: cluster.lose("clients", "a", 0.1),

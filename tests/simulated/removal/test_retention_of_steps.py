@@ -63,7 +63,7 @@ async def retain(client: Client, *agents: Agent) -> list[str]:
     await client.retention.set(RetentionPolicy(max_mutations=1))
     assert not any([done.failure async for done in client.retention.run()])
     names = [step.name async for step in client.agent("a").steps.list()]
-    return sorted(next((kind for kind in ("draft", "mail", "ended") if kind in name), name) for name in names)
+    return sorted(next((kind for kind in ("draft", "mail", "ended", "error") if kind in name), name) for name in names)
 
 
 @pytest.mark.slow
@@ -77,7 +77,8 @@ def test_what_happens_once_and_what_an_open_run_has_done_stay() -> None:
             with suppress(ConnectionError):
                 await agent.run(work, text)
         assert len([info async for info in client.payloads.list()]) == 1
-        assert await retain(client, agent) == [*["draft"] * 5, "ended", "ended", "mail", "mail", "run::mine"]
+        kept = [*["draft"] * 5, "ended", "ended", *["error"] * 5, "mail", "mail", "run::mine"]
+        assert await retain(client, agent) == kept
         await cluster.sleep(2 * GRACE_S)
         assert [info async for info in client.payloads.list()] == []
         await cluster.restart(*cluster.node_ids)
