@@ -3,7 +3,8 @@
 - A stored overlap holds only ids. Paths, values and authors are looked up when overlaps are listed.
 - Each node finds overlaps in its own merge order, so the same edits can have other numbers on other nodes.
 - The number of compared structs, remembered documents and stored overlaps is limited; some overlaps are not found.
-- Overlaps in the reserved root are not those of programs, and are never listed.
+- Overlaps in the reserved root are not those of programs, and are not stored. Those that older versions stored
+  stay, until the document is trimmed.
 - A page never splits the overlaps of one edit, since the next page is requested by number.
 """
 
@@ -26,7 +27,7 @@ from tallystick_node.contexts.updates.lib0 import Id
 from tallystick_node.contexts.updates.overlaps import FOUND, Overlap, RecentEdits
 from tallystick_node.contexts.updates.positions import ElementPositions
 from tallystick_node.contexts.updates.read_values import value_at
-from tallystick_node.contexts.updates.removals import RESERVED, RecentReplacements, RecentTasks
+from tallystick_node.contexts.updates.removals import RecentReplacements, RecentTasks
 from tallystick_node.contexts.updates.state_vectors import StateVector
 
 
@@ -165,12 +166,10 @@ class Overlaps:
         """Return a page of overlaps, oldest first. Raises RowDamaged, CrdtError, and as `DocumentCache.open`."""
         loaded = self._library.open(ContextId.of(asked.id))
         limit = min(asked.limit or own.HISTORY_PAGE, own.OVERLAPS_PAGE_AT_MOST)
-        response, after_number = context_pb2.ListOverlapsResponse(more=True), asked.after_number
-        while response.more and not response.overlaps:  # clients take an empty page for the end
-            page, response.more = _page(self._rows.overlaps(loaded.row.life, after_number), limit)
-            if page:
-                response.overlaps.extend(self._describe_overlaps(loaded, page))
-                after_number = page[-1].number
+        page, more = _page(self._rows.overlaps(loaded.row.life, asked.after_number), limit)
+        response = context_pb2.ListOverlapsResponse(more=more)
+        if page:
+            response.overlaps.extend(self._describe_overlaps(loaded, page))
         return response
 
     def _describe_overlaps(self, loaded: LoadedDocument, page: Sequence[OverlapRow]) -> Iterator[context_pb2.Overlap]:
@@ -181,8 +180,6 @@ class Overlaps:
         for row in page:
             first, second = Id(row.first_writer, row.first_clock), Id(row.second_writer, row.second_clock)
             path = layout.path(second if row.second_writer else first) if layout is not None else None
-            if path and path[0] == RESERVED:  # stored by an older version, or its root was not known then
-                continue
             yield context_pb2.Overlap(
                 number=row.number,
                 path=pointer(path) if path is not None else "",
