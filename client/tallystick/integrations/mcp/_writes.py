@@ -164,7 +164,8 @@ class _AgentAtSeq(Agent):
     async def append_many(self, mutations: Sequence[Mutation], **options: Any) -> Appended:
         try:
             unmarked = [replace(each, id=b"") for each in mutations]  # the ids differ from call to call
-            return await super().append_many(unmarked, **options | {"idempotency_key": self._key})
+            options["idempotency_key"] = self._key
+            return await super().append_many(unmarked, **options)
         except Conflict as error:
             if error.reason is not Reason.SEQ_CONFLICT:
                 raise
