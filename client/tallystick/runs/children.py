@@ -12,8 +12,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar, cast
 
 from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
 from tallystick.runs.names import CHILD, function_name, without_partial
 from tallystick.runs.outcomes import Call
@@ -93,10 +94,17 @@ class ChildCall:
             stored = to_json(result)
             restored = self._types.validate("return", stored)
             if type(restored) is type(result) and restored == result:
-                await self._at_parent(self._parent.outcomes.keep(self._call, {"run": run, "result": stored}))
+                await self._store({"run": run, "result": stored})
                 await self.ended(None)
                 return
         pitfalls.child_not_kept(function_name(self._function))
+
+    async def _store(self, kept: JSON) -> None:
+        try:
+            await self._at_parent(self._parent.outcomes.keep(self._call, kept))
+        except StaleOwner:
+            if not self._parent.has_ended:  # Otherwise the caller has just ended, and has released its lease.
+                raise
 
     async def _at_parent(self, work: Coroutine[object, None, T]) -> T:
         """Run a coroutine on the caller's event loop, which is another one if the child has a client of its own."""

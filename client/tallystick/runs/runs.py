@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
+from tallystick._model.step_names import is_error
 from tallystick.errors import Invalid
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.leases.write_epoch import NO_LEASE
@@ -211,8 +212,9 @@ class Runs:
             if other is not None and (found := await newest(other))[1]:
                 return found
         name, earlier = await newest(None)
-        if twins and earlier:
-            origin = await Origins(log).at(max(step.begun_seq for step in earlier))
+        with_origin = [step.begun_seq for step in earlier if not is_error(step.name)] if twins else []
+        if with_origin:
+            origin = await Origins(log).at(max(with_origin))
             if origin.run_module in twins:
                 return await newest(full_name)
         return name, earlier

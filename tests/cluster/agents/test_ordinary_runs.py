@@ -387,7 +387,7 @@ def fetch():
 def main(agent):
     rows = fetch()
     if STOPS:
-        raise KeyboardInterrupt
+        raise STOPS
     return rows
 """
 
@@ -404,10 +404,11 @@ def twins(tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
-def test_runs_of_two_files_with_one_name_stay_apart(agent, twins):
+@pytest.mark.parametrize("end", [KeyboardInterrupt, ConnectionError])
+def test_runs_of_two_files_with_one_name_stay_apart(agent, twins, end):
     for package in ("billing", "crm"):
-        twins(package).STOPS = True
-        with pytest.raises(KeyboardInterrupt):
+        twins(package).STOPS = end
+        with pytest.raises(end):
             agent.run(twins(package).main)
     for package in ("billing", "crm"):
         twins(package).STOPS, twins(package).__name__ = False, "not the kept result"

@@ -11,6 +11,7 @@ import tallystick
 from tallystick import GiveUp, ops, step
 from tallystick.runs.questions import question_log
 from tallystick.runs.run import Run
+from tallystick.runs.scope import outside_runs
 from tallystick.testing import SimCluster
 
 pytestmark = pytest.mark.usefixtures("run_warnings")
@@ -588,6 +589,27 @@ def test_a_result_that_would_change_is_returned_as_it_is_with_a_warning(world, r
     assert world.play(parent) == ["Killed", "ok"]
     assert world.effects == [(1, 2)] * 2
     assert "child runs again" in run_warnings()[0]
+
+
+@pytest.mark.parametrize("wait_s", [0, 0.002, 0.004, 0.008, 0.016, 0.032])
+def test_a_child_that_outlives_its_caller_finishes(world, wait_s):
+    async def child(agent):
+        started.set()
+        await asyncio.sleep(wait_s)
+        return "done"
+
+    async def parent(agent):
+        task = asyncio.create_task(world.client.agent("child").run(child))
+        await started.wait()
+        return task
+
+    async def outermost(agent):
+        with outside_runs():
+            world.effects.append(await (await world.client.agent("parent").run(parent)))
+
+    started = asyncio.Event()
+    assert world.play(outermost) == ["ok"]
+    assert world.effects == ["done"]
 
 
 def test_a_child_does_not_hold_back_a_pause(world):
