@@ -9,6 +9,7 @@ import pytest
 
 import tallystick
 from tallystick import GiveUp, ops, step
+from tallystick.runs.outcomes import Outcomes
 from tallystick.runs.questions import question_log
 from tallystick.runs.run import Run
 from tallystick.runs.scope import outside_runs
@@ -591,24 +592,31 @@ def test_a_result_that_would_change_is_returned_as_it_is_with_a_warning(world, r
     assert "child runs again" in run_warnings()[0]
 
 
-@pytest.mark.parametrize("wait_s", [0, 0.002, 0.004, 0.008, 0.016, 0.032])
-def test_a_child_that_outlives_its_caller_finishes(world, wait_s):
+def test_a_child_that_finishes_just_as_its_caller_ends_returns_its_result(world, monkeypatch):
+    keep, is_keeping, is_taken = Outcomes.keep, asyncio.Event(), asyncio.Event()
+
+    async def keep_late(outcomes, call, result):
+        is_keeping.set()
+        await is_taken.wait()
+        return await keep(outcomes, call, result)
+
     async def child(agent):
-        started.set()
-        await asyncio.sleep(wait_s)
         return "done"
 
     async def parent(agent):
         task = asyncio.create_task(world.client.agent("child").run(child))
-        await started.wait()
+        await is_keeping.wait()
         return task
 
-    async def outermost(agent):
+    async def program(agent):
         with outside_runs():
-            world.effects.append(await (await world.client.agent("parent").run(parent)))
+            task = await world.client.agent("parent").run(parent)
+            async with world.client.agent("parent").lease():
+                is_taken.set()
+                world.effects.append(await task)
 
-    started = asyncio.Event()
-    assert world.play(outermost) == ["ok"]
+    monkeypatch.setattr(Outcomes, "keep", keep_late)
+    assert world.play(program) == ["ok"]
     assert world.effects == ["done"]
 
 
