@@ -73,7 +73,8 @@ async def wait_for_series(address: str, query: str) -> None:
 def queries() -> Iterator[str]:
     """All queries, changed so that they have a result whenever their series exist and match."""
     for rule in RULES.values():
-        yield re.sub(r" (==|<|>) ", r" \1 bool ", rule).replace("offset 1m", "offset 1s").replace("waits_.+", "off")
+        query = re.sub(r" (==|<|>) ", r" \1 bool ", rule).replace("offset 1m", "offset 1s")
+        yield query.replace("waits_.+", "off").replace("log|off", "none")  # These nodes have no key and no rules.
     for panel in DASHBOARD["panels"]:
         for target in panel["targets"]:
             query = target["expr"].removesuffix(" or vector(0)")
