@@ -20,6 +20,14 @@ Submit: TypeAlias = "Callable[[Coroutine[object, None, T]], concurrent.futures.F
 """Starts a coroutine on the event loop, from another thread."""
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that runs on this thread, or None."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 def run_with_callbacks(
     loop: asyncio.AbstractEventLoop, submit: Submit[T], make: Callable[[CallerThread], Coroutine[object, None, T]]
 ) -> T:

@@ -6,6 +6,7 @@ container that restarts has no name for a while. So a channel to a name is repla
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import ipaddress
 import math
@@ -45,23 +46,16 @@ def _needs_look_up(address: str) -> bool:
     return False
 
 
-class _ReopeningChannel:
-    """The methods of `grpc.aio.Channel` that clients and nodes use. Stubs stay valid when the channel is replaced."""
+class ReplaceableChannel(abc.ABC):
+    """The methods of `grpc.aio.Channel` that stubs use. Stubs stay valid when the channel is replaced."""
 
-    def __init__(self, open_new: Callable[[], grpc.aio.Channel]) -> None:
-        self._open_new = open_new
-        self._channel = open_new()
-        self._reopen_at_s = math.inf
+    def __init__(self, first: grpc.aio.Channel) -> None:
+        self._channel = first
         self._is_closed = False
         self._closing: asyncio.Task[None] | None = None
 
-    def get_state(self, *, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        return self._current().get_state(try_to_connect)
-
-    async def wait_for_state_change(self, state: grpc.ChannelConnectivity) -> None:
-        await self._channel.wait_for_state_change(state)
-
     async def close(self, grace_s: float | None) -> None:
+        """Close the channel, and wait for the end of the one that it replaced."""
         self._is_closed = True
         await self._channel.close(grace_s)
         if self._closing is not None:
@@ -78,6 +72,29 @@ class _ReopeningChannel:
     stream_unary = partialmethod(_method, "stream_unary")
     stream_stream = partialmethod(_method, "stream_stream")
 
+    @abc.abstractmethod
+    def _current(self) -> grpc.aio.Channel:
+        """Return the channel for the next call, after replacing it if that is due."""
+
+    def _replace(self, open_new: Callable[[], grpc.aio.Channel]) -> None:
+        self._closing = asyncio.create_task(self._channel.close(None))
+        self._channel = open_new()
+
+
+class _ReopeningChannel(ReplaceableChannel):
+    """A channel that is replaced once it has failed for too long."""
+
+    def __init__(self, open_new: Callable[[], grpc.aio.Channel]) -> None:
+        super().__init__(open_new())
+        self._open_new = open_new
+        self._reopen_at_s = math.inf
+
+    def get_state(self, *, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        return self._current().get_state(try_to_connect)
+
+    async def wait_for_state_change(self, state: grpc.ChannelConnectivity) -> None:
+        await self._channel.wait_for_state_change(state)
+
     def _current(self) -> grpc.aio.Channel:
         """Return the channel, or a new one if it has failed for too long."""
         if self._is_closed or self._channel.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
@@ -85,6 +102,6 @@ class _ReopeningChannel:
         elif time.monotonic() < self._reopen_at_s:
             self._reopen_at_s = min(self._reopen_at_s, time.monotonic() + REOPEN_AFTER_S)
         else:
-            self._closing = asyncio.create_task(self._channel.close(None))
-            self._channel, self._reopen_at_s = self._open_new(), math.inf
+            self._replace(self._open_new)
+            self._reopen_at_s = math.inf
         return self._channel

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
+from tallystick._caller_thread import running_loop
 from tallystick._client import Client, connect
 from tallystick._sync_portal import Portal
 from tallystick.errors import Invalid
@@ -92,7 +93,7 @@ class Connection:
             self._portal = store._portal  # noqa: SLF001
         elif isinstance(store, Client):
             client = self._on_loop = store
-            self._loop = _running_loop()
+            self._loop = running_loop()
         else:
             # One client serves the agents of many users, so its reads say nothing about the causes of a write.
             client = self._on_loop = connect(store, namespace=namespace, observe=False)
@@ -153,7 +154,7 @@ class Connection:
                 await client.close()
 
         self._thread().close(close_all)
-        return Done(rest if self._loop is _running_loop() else None)
+        return Done(rest if self._loop is running_loop() else None)
 
     def _take(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Give the asyncio client to this loop, if it is the first one, or if there is no other client to use.
@@ -184,7 +185,7 @@ class Connection:
     def _running_elsewhere(self) -> tuple[Client, asyncio.AbstractEventLoop]:
         """Return the asyncio client that was passed in, and its loop, which another thread must be running."""
         loop = self._loop
-        if self._on_loop is None or loop is None or not loop.is_running() or loop is _running_loop():
+        if self._on_loop is None or loop is None or not loop.is_running() or loop is running_loop():
             raise Invalid(_BLOCKED, metadata={"field": "store"})
         return self._on_loop, loop
 
@@ -234,10 +235,3 @@ def _close_soon(client: Client, loop: asyncio.AbstractEventLoop, portal: Portal 
     if os.getpid() == pid:
         with suppress(RuntimeError):  # the loop is closed, and the client's tasks have ended with it
             loop.call_soon_threadsafe(begin)
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None

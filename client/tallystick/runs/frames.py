@@ -17,6 +17,7 @@ from types import FrameType, TracebackType
 from typing import Final, TypeVar
 
 import tallystick
+from tallystick._caller_thread import running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import TallystickError
 
@@ -37,14 +38,6 @@ def calling_frame() -> FrameType | None:
     while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
         frame = frame.f_back
     return None if frame is None or frame.f_code.co_filename.startswith(_SCHEDULERS) else frame
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return the event loop that runs on this thread, or None."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def site_of(frame: FrameType | None) -> str:

@@ -18,7 +18,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias, cast
 
-from tallystick._caller_thread import Submit, run_with_callbacks
+from tallystick._caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
@@ -27,7 +27,7 @@ from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.calls import EFFECT_KEY, STATE, StepCall, StepFunction, has_other_closure
-from tallystick.runs.frames import calling_frame, running_loop
+from tallystick.runs.frames import calling_frame
 from tallystick.runs.log import returning
 from tallystick.runs.names import ASK, ONCE, call_name, ended_name, former_name, module_name, twin_modules
 from tallystick.runs.outcomes import Call, Outcomes

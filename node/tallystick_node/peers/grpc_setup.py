@@ -9,19 +9,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partialmethod
 from pathlib import Path
 from typing import Final, TypeAlias, cast
 
 import grpc
 
 from tallystick._pem import load_pem, read_pem
+from tallystick._rpc.channels import ReplaceableChannel
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.host import Host
 from tallystick_node.peers.identity import certificate_name
@@ -167,7 +166,7 @@ def open_channel(host: Host, peer_id: str, endpoint: str, credentials: PeerCrede
     return cast("grpc.aio.Channel", channel)
 
 
-class _RenewingChannel:
+class _RenewingChannel(ReplaceableChannel):
     """A channel that is replaced by its first call after a reload, since gRPC cannot change a channel's credentials."""
 
     def __init__(
@@ -175,32 +174,12 @@ class _RenewingChannel:
     ) -> None:
         self._credentials, self._open_new = credentials, open_new
         self._used = credentials.channel
-        self._channel = open_new(self._used)
-        self._is_closed = False
-        self._closing: asyncio.Task[None] | None = None
-
-    async def close(self, grace_s: float | None) -> None:
-        self._is_closed = True
-        await self._channel.close(grace_s)
-        if self._closing is not None:
-            await self._closing
-
-    def _method(self, kind: str, *method: object, **serializers: object) -> Callable[..., object]:
-        def call(*request: object, **options: object) -> object:
-            return getattr(self._current(), kind)(*method, **serializers)(*request, **options)
-
-        return call
-
-    unary_unary = partialmethod(_method, "unary_unary")
-    unary_stream = partialmethod(_method, "unary_stream")
-    stream_unary = partialmethod(_method, "stream_unary")
-    stream_stream = partialmethod(_method, "stream_stream")
+        super().__init__(open_new(self._used))
 
     def _current(self) -> grpc.aio.Channel:
         if self._used is not self._credentials.channel and not self._is_closed:
-            self._closing = asyncio.create_task(self._channel.close(None))
             self._used = self._credentials.channel
-            self._channel = self._open_new(self._used)
+            self._replace(lambda: self._open_new(self._used))
         return self._channel
 
 
