@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -76,6 +76,9 @@ SIM := $(BIN)/python -m tests.seeds
 NODES ?= 3,5
 sim: setup   ## whole clusters under virtual time and faults: 100 seeds of three nodes, 100 of five; or SEEDS=a..b, NODES=3,5
 	$(if $(SEEDS),$(SIM) $(SEEDS) --nodes $(NODES),$(SIM) 0..100 --nodes 3 && $(SIM) 100..200 --nodes 5)
+
+same-traces: setup   ## the simulation does exactly what it did at BASE (HEAD by default): for changes that only move code
+	$(BIN)/python -m tests.seeds.traces $(or $(BASE),HEAD)
 
 run-programs: setup   ## generated programs, killed at every point: 2,000 seeds, or SEEDS=a..b; then without each rule of runs
 	$(BIN)/python -m tests.programs $(or $(SEEDS),0..2000)
