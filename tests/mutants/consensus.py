@@ -13,7 +13,6 @@ from unittest.mock import patch
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import AppendEntries
-from tallystick_node import data_folder
 from tallystick_node.consensus import message_codec
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.proposals import Refused, Undecided
@@ -21,6 +20,7 @@ from tallystick_node.consensus.pysyncobj_patches import DurableMatchIndex
 from tallystick_node.consensus.raft import patched_syncobj
 from tallystick_node.consensus.raft.raft import RaftCore
 from tallystick_node.consensus.replica import Replica
+from tallystick_node.runtime import data_folder
 from tallystick_node.sim.cluster import SimCluster
 from tallystick_node.storage.journal import records, recovery
 from tallystick_node.storage.journal.journal import Journal

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from tallystick_node.member_data import MemberData
 from tallystick_node.peers.identity import PeerIdentity
 from tallystick_node.peers.member_logs import MemberLogs
+from tallystick_node.runtime.member_data import MemberData
 from tests.mutants.guard import Guard, replaced
 from tests.seeds.script import Step
 from tests.seeds.seed import Plan, SeedFailed, run_seed

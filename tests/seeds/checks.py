@@ -24,7 +24,7 @@ from tallystick.testing.sessions import check_sessions
 from tallystick.testing.wait import eventually
 from tallystick.testing.watches import Event, Stream, check_watch
 from tallystick_node.config.values import Member
-from tallystick_node.node import Removed
+from tallystick_node.runtime.node import Removed
 from tallystick_node.sim import lost_data
 from tallystick_node.sim.cluster import SimCluster, SimulationFailed
 from tests.seeds.features import (

@@ -10,8 +10,8 @@ import pytest
 from tallystick._rpc import frames
 from tallystick._rpc.frames import FrameConnection, open_frames
 from tallystick._rpc.silence import is_silent_by
-from tallystick_node import frame_server
-from tallystick_node.frame_server import FrameServer
+from tallystick_node.host import frame_server
+from tallystick_node.host.frame_server import FrameServer
 from tests.wait import until
 
 HOST = "127.0.0.1"

@@ -26,9 +26,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def GetAccess(  # noqa: N802
-        self, _request: access_pb2.GetAccessRequest, context: Context
-    ) -> access_pb2.GetAccessResponse:
+    async def GetAccess(self, _request: access_pb2.GetAccessRequest, context: Context) -> access_pb2.GetAccessResponse:
         found = await self._service.get(calls.timeout_s(context))
         return access_pb2.GetAccessResponse(
             header=self._headers.make(),
@@ -39,9 +37,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         )
 
     @calls.unary
-    async def SetAccess(  # noqa: N802
-        self, request: access_pb2.SetAccessRequest, context: Context
-    ) -> access_pb2.SetAccessResponse:
+    async def SetAccess(self, request: access_pb2.SetAccessRequest, context: Context) -> access_pb2.SetAccessResponse:
         sender = _identity(context)
         try:
             expected = position_of(request.expected)
@@ -53,7 +49,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         return access_pb2.SetAccessResponse(header=self._headers.make(), revision=revision(position))
 
     @calls.unary
-    async def WhoAmI(self, _request: access_pb2.WhoAmIRequest, context: Context) -> access_pb2.WhoAmIResponse:  # noqa: N802
+    async def WhoAmI(self, _request: access_pb2.WhoAmIRequest, context: Context) -> access_pb2.WhoAmIResponse:
         caller, active = _identity(context), self._service.active
         names = {caller.name, *caller.groups, ANYONE}
         own = tuple(replace(grant, to=()) for grant in active.rules.grants if not names.isdisjoint(grant.to))

@@ -45,7 +45,7 @@ class BackupServicer(backup_pb2_grpc.BackupServiceServicer):
         self._stall_s = stall_s
         self._in_flight = 0
 
-    async def Backup(  # type: ignore[override]  # noqa: N802 - it writes by itself, to bound each write
+    async def Backup(  # type: ignore[override]
         self, request: backup_pb2.BackupRequest, context: Context
     ) -> None:
         """Send a backup."""

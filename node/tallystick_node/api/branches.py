@@ -28,7 +28,7 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def Fork(self, request: branch_pb2.ForkRequest, context: Context) -> branch_pb2.ForkResponse:  # noqa: N802
+    async def Fork(self, request: branch_pb2.ForkRequest, context: Context) -> branch_pb2.ForkResponse:
         write = _write(request, messages.target(request.agent), None, context)
         done = await self._branches.fork(write, request.branch, _at(request))
         (forked,) = done.branches
@@ -40,9 +40,7 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         )
 
     @calls.unary
-    async def ForkTeam(  # noqa: N802
-        self, request: branch_pb2.ForkTeamRequest, context: Context
-    ) -> branch_pb2.ForkTeamResponse:
+    async def ForkTeam(self, request: branch_pb2.ForkTeamRequest, context: Context) -> branch_pb2.ForkTeamResponse:
         team = Target(request.namespace, request.prefix, request.source_branch or MAIN)
         if not request.HasField("revision"):
             raise Invalid("a fork of a team needs a revision", metadata={"field": "revision"})
@@ -58,7 +56,7 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         )
 
     @calls.unary
-    async def ListBranches(  # noqa: N802
+    async def ListBranches(
         self, request: branch_pb2.ListBranchesRequest, context: Context
     ) -> branch_pb2.ListBranchesResponse:
         target = messages.target(request.agent)
@@ -69,7 +67,7 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         return branch_pb2.ListBranchesResponse(header=self._headers.make(), branches=listed, more=page.more)
 
     @calls.unary
-    async def DeleteBranch(  # noqa: N802
+    async def DeleteBranch(
         self, request: branch_pb2.DeleteBranchRequest, context: Context
     ) -> branch_pb2.DeleteBranchResponse:
         expected_seq = request.expected_seq if request.HasField("expected_seq") else None
@@ -80,9 +78,7 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         )
 
     @calls.unary
-    async def CopyAgent(  # noqa: N802
-        self, request: branch_pb2.CopyAgentRequest, context: Context
-    ) -> branch_pb2.CopyAgentResponse:
+    async def CopyAgent(self, request: branch_pb2.CopyAgentRequest, context: Context) -> branch_pb2.CopyAgentResponse:
         expected_seq = request.expected_seq if request.HasField("expected_seq") else None
         write = _write(request, messages.target(request.agent), expected_seq, context)
         done = await self._branches.copy(write, request.name)
@@ -91,7 +87,7 @@ class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
         )
 
     @calls.unary
-    async def FindMergeBase(  # noqa: N802
+    async def FindMergeBase(
         self, request: branch_pb2.FindMergeBaseRequest, context: Context
     ) -> branch_pb2.FindMergeBaseResponse:
         agent = messages.target(request.agent)

@@ -21,7 +21,7 @@ from tallystick._rpc.frames import FrameConnection
 from tallystick.v1 import calls_pb2
 from tallystick_node.api.call_dispatch import CallDispatch, Methods
 from tallystick_node.api.call_methods import Caller
-from tallystick_node.frame_server import FrameServer
+from tallystick_node.host.frame_server import FrameServer
 
 log = logging.getLogger(__name__)
 

@@ -30,7 +30,7 @@ class CallServicer(calls_pb2_grpc.CallServiceServicer):
         self._port = port
         self._streams: dict[_Stream, asyncio.Task[Any] | None] = {}  # ordered, for simulations
 
-    async def Calls(  # type: ignore[override]  # noqa: N802 - it writes through the context
+    async def Calls(  # type: ignore[override]
         self, requests: AsyncIterator[calls_pb2.CallsRequest], context: Context
     ) -> None:
         principal = None if self._guard is None else principal_of(self._guard, context)

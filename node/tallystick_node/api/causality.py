@@ -23,23 +23,19 @@ class CausalityServicer(causality_pb2_grpc.CausalityServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def Compare(  # noqa: N802
-        self, request: causality_pb2.CompareRequest, context: Context
-    ) -> causality_pb2.CompareResponse:
+    async def Compare(self, request: causality_pb2.CompareRequest, context: Context) -> causality_pb2.CompareResponse:
         a, b = log_point(request.a), log_point(request.b)
         done = await self._causality.compare(a, b, read_options(request.options, context))
         return compared(done, self._headers.make())
 
     @calls.unary
-    async def Changed(  # noqa: N802
-        self, request: causality_pb2.ChangedRequest, context: Context
-    ) -> causality_pb2.ChangedResponse:
+    async def Changed(self, request: causality_pb2.ChangedRequest, context: Context) -> causality_pb2.ChangedResponse:
         how = read_options(request.options, context)
         changes = await self._causality.changed(request.namespace, request.observed, how)
         return changed(changes, self._headers.make())
 
     @calls.streaming
-    async def WatchChanged(  # noqa: N802
+    async def WatchChanged(
         self, request: causality_pb2.WatchChangedRequest, context: Context
     ) -> AsyncIterator[causality_pb2.ChangedResponse]:
         how = read_options(request.options, context)

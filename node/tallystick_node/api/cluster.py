@@ -27,7 +27,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def Status(self, _request: cluster_pb2.StatusRequest, _context: Context) -> cluster_pb2.StatusResponse:  # noqa: N802
+    async def Status(self, _request: cluster_pb2.StatusRequest, _context: Context) -> cluster_pb2.StatusResponse:
         response = self._status()
         response.header.CopyFrom(self._headers.make())
         return response
@@ -89,7 +89,7 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def AddMember(self, request: cluster_pb2.AddMemberRequest, context: Context) -> cluster_pb2.MembersResponse:  # noqa: N802
+    async def AddMember(self, request: cluster_pb2.AddMemberRequest, context: Context) -> cluster_pb2.MembersResponse:
         member = Member(
             _checked("node_id", read_node_id, request.node_id),
             _checked("client_endpoint", read_endpoint, request.client_endpoint),
@@ -99,28 +99,28 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
         return await self._change(MemberChange.KIND_ADD, member, context)
 
     @calls.unary
-    async def PromoteMember(  # noqa: N802
+    async def PromoteMember(
         self, request: cluster_pb2.PromoteMemberRequest, context: Context
     ) -> cluster_pb2.MembersResponse:
         member = Member(_checked("node_id", read_node_id, request.node_id))
         return await self._change(MemberChange.KIND_PROMOTE, member, context)
 
     @calls.unary
-    async def RemoveMember(  # noqa: N802
+    async def RemoveMember(
         self, request: cluster_pb2.RemoveMemberRequest, context: Context
     ) -> cluster_pb2.MembersResponse:
         member = Member(_checked("node_id", read_node_id, request.node_id))
         return await self._change(MemberChange.KIND_REMOVE, member, context)
 
     @calls.unary
-    async def ReplaceMember(  # noqa: N802
+    async def ReplaceMember(
         self, request: cluster_pb2.ReplaceMemberRequest, context: Context
     ) -> cluster_pb2.MembersResponse:
         member = Member(_checked("node_id", read_node_id, request.node_id))
         return await self._change(MemberChange.KIND_REPLACE, member, context)
 
     @calls.unary
-    async def TransferLeadership(  # noqa: N802
+    async def TransferLeadership(
         self, request: cluster_pb2.TransferLeadershipRequest, context: Context
     ) -> cluster_pb2.TransferLeadershipResponse:
         to = _checked("to_node_id", read_node_id, request.to_node_id) if request.to_node_id else None

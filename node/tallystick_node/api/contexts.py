@@ -37,7 +37,7 @@ class ContextDocumentMethods:
     # Streams
 
     @calls.streaming
-    async def Sync(  # noqa: N802
+    async def Sync(
         self, requests: AsyncIterator[context_pb2.SyncRequest], context: Context
     ) -> AsyncIterator[context_pb2.SyncResponse]:
         opening = (await _first(requests)).open
@@ -49,7 +49,7 @@ class ContextDocumentMethods:
                 yield response
 
     @calls.streaming
-    async def Presence(  # noqa: N802
+    async def Presence(
         self, requests: AsyncIterator[context_pb2.PresenceRequest], context: Context
     ) -> AsyncIterator[context_pb2.PresenceResponse]:
         opening = (await _first(requests)).open
@@ -61,7 +61,7 @@ class ContextDocumentMethods:
     # Single calls
 
     @calls.unary
-    async def DescribeContext(  # noqa: N802
+    async def DescribeContext(
         self, request: context_pb2.DescribeContextRequest, context: Context
     ) -> context_pb2.DescribeContextResponse:
         """Return the committed record, with the document's size and cursor if this node can read them now."""
@@ -79,9 +79,7 @@ class ContextDocumentMethods:
         return response
 
     @calls.streaming
-    async def Pull(  # noqa: N802
-        self, request: context_pb2.PullRequest, context: Context
-    ) -> AsyncIterator[context_pb2.PullResponse]:
+    async def Pull(self, request: context_pb2.PullRequest, context: Context) -> AsyncIterator[context_pb2.PullResponse]:
         is_first = True
         async with contextlib.aclosing(self._merged.pull(request, _caller(context, ""))) as parts:
             async for record, part in parts:
@@ -95,23 +93,19 @@ class ContextDocumentMethods:
                 yield response
 
     @calls.unary
-    async def History(  # noqa: N802
-        self, request: context_pb2.HistoryRequest, context: Context
-    ) -> context_pb2.HistoryResponse:
+    async def History(self, request: context_pb2.HistoryRequest, context: Context) -> context_pb2.HistoryResponse:
         response = await self._merged.history(request, _caller(context, ""))
         response.header.CopyFrom(self._headers.make())
         return response
 
     @calls.unary
-    async def Blame(  # noqa: N802
-        self, request: context_pb2.BlameRequest, context: Context
-    ) -> context_pb2.BlameResponse:
+    async def Blame(self, request: context_pb2.BlameRequest, context: Context) -> context_pb2.BlameResponse:
         response = await self._merged.blame(request, _caller(context, ""))
         response.header.CopyFrom(self._headers.make())
         return response
 
     @calls.unary
-    async def ListOverlaps(  # noqa: N802
+    async def ListOverlaps(
         self, request: context_pb2.ListOverlapsRequest, context: Context
     ) -> context_pb2.ListOverlapsResponse:
         response = await self._merged.overlaps(request, _caller(context, ""))
@@ -119,14 +113,14 @@ class ContextDocumentMethods:
         return response
 
     @calls.unary
-    async def RestoreContext(  # noqa: N802
+    async def RestoreContext(
         self, request: context_pb2.RestoreContextRequest, context: Context
     ) -> context_pb2.RestoreContextResponse:
         changed, cursor = await self._merged.restore(request, _caller(context, request.actor))
         return context_pb2.RestoreContextResponse(header=self._headers.make(), cursor=cursor, changed=changed)
 
     @calls.unary
-    async def SaveVersion(  # noqa: N802
+    async def SaveVersion(
         self, request: context_pb2.SaveVersionRequest, context: Context
     ) -> context_pb2.SaveVersionResponse:
         version = await self._merged.save_version(request, _caller(context, request.actor))
@@ -161,7 +155,7 @@ class ContextAdminMethods:
         self._headers = headers
 
     @calls.unary
-    async def VerifyContexts(  # noqa: N802
+    async def VerifyContexts(
         self, request: context_pb2.VerifyContextsRequest, _context: Context
     ) -> context_pb2.VerifyContextsResponse:
         if request.namespace:
@@ -182,7 +176,7 @@ class ContextAdminMethods:
         )
 
     @calls.unary
-    async def CompactContext(  # noqa: N802
+    async def CompactContext(
         self, request: context_pb2.CompactContextRequest, context: Context
     ) -> context_pb2.CompactContextResponse:
         done = await self._compacting.compact(
@@ -207,7 +201,7 @@ class ContextMaintenanceMethods:
         self._headers = headers
 
     @calls.unary
-    async def TrimContext(  # noqa: N802
+    async def TrimContext(
         self, request: context_pb2.TrimContextRequest, context: Context
     ) -> context_pb2.TrimContextResponse:
         record = await self._merged.find(request.context, calls.timeout_s(context))
@@ -215,7 +209,7 @@ class ContextMaintenanceMethods:
         return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
 
     @calls.unary
-    async def ListLateEdits(  # noqa: N802
+    async def ListLateEdits(
         self, request: context_pb2.ListLateEditsRequest, context: Context
     ) -> context_pb2.ListLateEditsResponse:
         record = await self._merged.find(request.context, calls.timeout_s(context))
@@ -225,7 +219,7 @@ class ContextMaintenanceMethods:
         return context_pb2.ListLateEditsResponse(header=self._headers.make(), edits=edits, unanswered=unanswered)
 
     @calls.unary
-    async def DiscardLateEdits(  # noqa: N802
+    async def DiscardLateEdits(
         self, request: context_pb2.DiscardLateEditsRequest, context: Context
     ) -> context_pb2.DiscardLateEditsResponse:
         record = await self._merged.find(request.context, calls.timeout_s(context))
@@ -241,7 +235,7 @@ class ContextRegistryMethods:
         self._headers = headers
 
     @calls.unary
-    async def CreateContext(  # noqa: N802
+    async def CreateContext(
         self, request: context_pb2.CreateContextRequest, context: Context
     ) -> context_pb2.CreateContextResponse:
         record = await self._contexts.create(
@@ -256,7 +250,7 @@ class ContextRegistryMethods:
         return context_pb2.CreateContextResponse(header=self._headers.make(), info=messages.context_info(record))
 
     @calls.unary
-    async def ListContexts(  # noqa: N802
+    async def ListContexts(
         self, request: context_pb2.ListContextsRequest, context: Context
     ) -> context_pb2.ListContextsResponse:
         how = read_options(request.options, context)
@@ -268,7 +262,7 @@ class ContextRegistryMethods:
         return context_pb2.ListContextsResponse(header=self._headers.make(), contexts=listed, more=page.more)
 
     @calls.unary
-    async def DeleteContext(  # noqa: N802
+    async def DeleteContext(
         self, request: context_pb2.DeleteContextRequest, context: Context
     ) -> context_pb2.DeleteContextResponse:
         deleted = await self._contexts.delete(
@@ -283,7 +277,7 @@ class ContextRegistryMethods:
         )
 
     @calls.unary
-    async def AllocateWriters(  # noqa: N802
+    async def AllocateWriters(
         self, request: context_pb2.AllocateWritersRequest, context: Context
     ) -> context_pb2.AllocateWritersResponse:
         given = await self._contexts.allocate_writers(
@@ -295,7 +289,7 @@ class ContextRegistryMethods:
         return context_pb2.AllocateWritersResponse(header=self._headers.make(), first=given.first, count=given.count)
 
     @calls.unary
-    async def ListVersions(  # noqa: N802
+    async def ListVersions(
         self, request: context_pb2.ListVersionsRequest, context: Context
     ) -> context_pb2.ListVersionsResponse:
         ref, how = request.context, read_options(request.options, context)

@@ -33,7 +33,7 @@ class ErasureServicer(erasure_pb2_grpc.ErasureServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def EraseAgent(self, request: EraseAgentRequest, context: Context) -> EraseAgentResponse:  # noqa: N802
+    async def EraseAgent(self, request: EraseAgentRequest, context: Context) -> EraseAgentResponse:
         erased = await self._service.erase(
             messages.target(request.agent),
             request.idempotency_key,
@@ -52,7 +52,7 @@ class ErasureServicer(erasure_pb2_grpc.ErasureServiceServicer):
         )
 
     @calls.unary
-    async def GetErasure(self, request: GetErasureRequest, _context: Context) -> GetErasureResponse:  # noqa: N802
+    async def GetErasure(self, request: GetErasureRequest, _context: Context) -> GetErasureResponse:
         target = messages.target(request.agent)
         check_target(target)
         response = GetErasureResponse(header=self._headers.make(), cluster_id=self._config.cluster_id)

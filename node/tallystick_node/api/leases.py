@@ -20,7 +20,7 @@ class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def AcquireLease(  # noqa: N802
+    async def AcquireLease(
         self, request: lease_pb2.AcquireLeaseRequest, context: Context
     ) -> lease_pb2.AcquireLeaseResponse:
         done = await self._leases.acquire(
@@ -36,16 +36,14 @@ class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
         )
 
     @calls.unary
-    async def RenewLease(  # noqa: N802
-        self, request: lease_pb2.RenewLeaseRequest, context: Context
-    ) -> lease_pb2.RenewLeaseResponse:
+    async def RenewLease(self, request: lease_pb2.RenewLeaseRequest, context: Context) -> lease_pb2.RenewLeaseResponse:
         done = await self._leases.renew(
             messages.target(request.agent), request.epoch, timeout_s=calls.timeout_s(context)
         )
         return lease_pb2.RenewLeaseResponse(header=self._headers.make(), lease=messages.lease(done.record))
 
     @calls.unary
-    async def RenewLeases(  # noqa: N802
+    async def RenewLeases(
         self, request: lease_pb2.RenewLeasesRequest, context: Context
     ) -> lease_pb2.RenewLeasesResponse:
         leases = [(messages.target(each.agent), each.epoch) for each in request.leases]
@@ -53,7 +51,7 @@ class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
         return lease_pb2.RenewLeasesResponse(header=self._headers.make(), renewals=map(_renewal, outcomes))
 
     @calls.unary
-    async def ReleaseLease(  # noqa: N802
+    async def ReleaseLease(
         self, request: lease_pb2.ReleaseLeaseRequest, context: Context
     ) -> lease_pb2.ReleaseLeaseResponse:
         done = await self._leases.release(
@@ -68,7 +66,7 @@ class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
         )
 
     @calls.unary
-    async def DescribeLease(  # noqa: N802
+    async def DescribeLease(
         self, request: lease_pb2.DescribeLeaseRequest, context: Context
     ) -> lease_pb2.DescribeLeaseResponse:
         target = messages.target(request.agent)
@@ -77,9 +75,7 @@ class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
         return lease_pb2.DescribeLeaseResponse(header=self._headers.make(), lease=info)
 
     @calls.unary
-    async def ListLeases(  # noqa: N802
-        self, request: lease_pb2.ListLeasesRequest, context: Context
-    ) -> lease_pb2.ListLeasesResponse:
+    async def ListLeases(self, request: lease_pb2.ListLeasesRequest, context: Context) -> lease_pb2.ListLeasesResponse:
         after = messages.target(request.after) if request.HasField("after") else None
         how = read_options(request.options, context)
         rights = partial(calls.permissions, context)

@@ -104,7 +104,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def Append(self, request: state_pb2.AppendRequest, context: Context) -> state_pb2.AppendResponse:  # noqa: N802
+    async def Append(self, request: state_pb2.AppendRequest, context: Context) -> state_pb2.AppendResponse:
         write = _append(request, context, calls.timeout_s(context))
         return self._appended(await self._store.append(write, request.mutations, request.epoch))
 
@@ -131,7 +131,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return [done if isinstance(done, Refused) else _append_response(done, header=header) for done in decided]
 
     @calls.streaming
-    async def AppendStream(  # noqa: N802
+    async def AppendStream(
         self, requests: AsyncIterator[state_pb2.AppendRequest], context: Context
     ) -> AsyncIterator[state_pb2.AppendStreamResponse]:
         """Yield responses in the order of the requests. A refusal concerns one request; other errors end the stream."""
@@ -145,7 +145,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
                         yield state_pb2.AppendStreamResponse(response=self._appended(done))
 
     @calls.unary
-    async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:  # noqa: N802
+    async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:
         return await self._read(request, read_options(request.options, context), event_versions.version_read(context))
 
     def read_key(self, request: state_pb2.ReadRequest, _client: object) -> common_pb2.Consistency.ValueType | None:
@@ -210,7 +210,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return response
 
     @calls.unary
-    async def ListMutations(  # noqa: N802
+    async def ListMutations(
         self, request: state_pb2.ListMutationsRequest, context: Context
     ) -> state_pb2.ListMutationsResponse:
         named = messages.target(request.agent)
@@ -221,16 +221,14 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return state_pb2.ListMutationsResponse(header=self._headers.make(), mutations=listed, more=page.more)
 
     @calls.unary
-    async def Checkpoint(  # noqa: N802
-        self, request: state_pb2.CheckpointRequest, context: Context
-    ) -> state_pb2.CheckpointResponse:
+    async def Checkpoint(self, request: state_pb2.CheckpointRequest, context: Context) -> state_pb2.CheckpointResponse:
         command = _checkpoint_command(request, time_unix_ms=0, actor=calls.actor(context, request.actor))
         done = await self._store.checkpoint(command, request.idempotency_key, calls.timeout_s(context))
         info = messages.checkpoint(done.checkpoint)
         return state_pb2.CheckpointResponse(header=self._headers.make(), checkpoint=info, replayed=done.replayed)
 
     @calls.unary
-    async def GetCheckpoint(  # noqa: N802
+    async def GetCheckpoint(
         self, request: state_pb2.GetCheckpointRequest, context: Context
     ) -> state_pb2.GetCheckpointResponse:
         named = messages.target(request.agent)
@@ -239,7 +237,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return state_pb2.GetCheckpointResponse(header=self._headers.make(), checkpoint=info)
 
     @calls.unary
-    async def ListCheckpoints(  # noqa: N802
+    async def ListCheckpoints(
         self, request: state_pb2.ListCheckpointsRequest, context: Context
     ) -> state_pb2.ListCheckpointsResponse:
         named = messages.target(request.agent)
@@ -249,9 +247,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return state_pb2.ListCheckpointsResponse(header=self._headers.make(), checkpoints=listed, more=page.more)
 
     @calls.streaming
-    async def Watch(  # noqa: N802
-        self, request: state_pb2.WatchRequest, context: Context
-    ) -> AsyncIterator[state_pb2.WatchResponse]:
+    async def Watch(self, request: state_pb2.WatchRequest, context: Context) -> AsyncIterator[state_pb2.WatchResponse]:
         watched = EventFilter(
             request.namespace,
             request.agent if request.HasField("agent") else None,
@@ -267,9 +263,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
             yield state_pb2.WatchResponse(events=events, cursor=messages.revision(batch.cursor), header=header)
 
     @calls.unary
-    async def ListAgents(  # noqa: N802
-        self, request: state_pb2.ListAgentsRequest, context: Context
-    ) -> state_pb2.ListAgentsResponse:
+    async def ListAgents(self, request: state_pb2.ListAgentsRequest, context: Context) -> state_pb2.ListAgentsResponse:
         how = read_options(request.options, context)
         rights = partial(calls.permissions, context)
         page = await self._store.agents(request.namespace, request.prefix, request.after, request.limit, how, rights)
@@ -289,7 +283,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return state_pb2.ListAgentsResponse(header=self._headers.make(), agents=listed, more=page.more)
 
     @calls.unary
-    async def ListNamespaces(  # noqa: N802
+    async def ListNamespaces(
         self, request: state_pb2.ListNamespacesRequest, context: Context
     ) -> state_pb2.ListNamespacesResponse:
         how = read_options(request.options, context)
@@ -297,7 +291,7 @@ class StateServicer(state_pb2_grpc.StateServiceServicer):
         return state_pb2.ListNamespacesResponse(header=self._headers.make(), namespaces=page.items, more=page.more)
 
     @calls.unary
-    async def DeleteAgent(  # noqa: N802
+    async def DeleteAgent(
         self, request: state_pb2.DeleteAgentRequest, context: Context
     ) -> state_pb2.DeleteAgentResponse:
         deleted = await self._store.delete_agent(_write(request, context, calls.timeout_s(context)), request.epoch)

@@ -50,7 +50,7 @@ class MaintenanceServicer(maintenance_pb2_grpc.MaintenanceServiceServicer):
             del self._results[next(iter(self._results))]
 
     @calls.unary
-    async def CompactFiles(self, request: CompactFilesRequest, context: Context) -> CompactFilesResponse:  # noqa: N802
+    async def CompactFiles(self, request: CompactFilesRequest, context: Context) -> CompactFilesResponse:
         if not 0 < len(request.id) <= _ID_CHARS:
             raise Invalid(f"an id has 1 to {_ID_CHARS} characters", metadata={"field": "id"})
         if request.start and not self.compaction_id and request.id not in self._results:

@@ -22,7 +22,7 @@ class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def FindMissing(  # noqa: N802
+    async def FindMissing(
         self, request: payload_pb2.FindMissingRequest, context: Context
     ) -> payload_pb2.FindMissingResponse:
         how = read_options(request.options, context)
@@ -30,9 +30,7 @@ class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
         return payload_pb2.FindMissingResponse(header=self._headers.make(), missing=missing)
 
     @calls.unary
-    async def PutChunks(  # noqa: N802
-        self, request: payload_pb2.PutChunksRequest, context: Context
-    ) -> payload_pb2.PutChunksResponse:
+    async def PutChunks(self, request: payload_pb2.PutChunksRequest, context: Context) -> payload_pb2.PutChunksResponse:
         done = await self._payloads.put_chunks(
             request.namespace,
             request.chunks,
@@ -44,7 +42,7 @@ class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
         )
 
     @calls.unary
-    async def PutPayload(  # noqa: N802
+    async def PutPayload(
         self, request: payload_pb2.PutPayloadRequest, context: Context
     ) -> payload_pb2.PutPayloadResponse:
         done = await self._payloads.put(
@@ -58,7 +56,7 @@ class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
         )
 
     @calls.unary
-    async def DescribePayload(  # noqa: N802
+    async def DescribePayload(
         self, request: payload_pb2.DescribePayloadRequest, context: Context
     ) -> payload_pb2.DescribePayloadResponse:
         how = read_options(request.options, context)
@@ -70,7 +68,7 @@ class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
         )
 
     @calls.unary
-    async def ListPayloads(  # noqa: N802
+    async def ListPayloads(
         self, request: payload_pb2.ListPayloadsRequest, context: Context
     ) -> payload_pb2.ListPayloadsResponse:
         how = read_options(request.options, context)
@@ -83,7 +81,7 @@ class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
         )
 
     @calls.streaming
-    async def GetPayload(  # noqa: N802
+    async def GetPayload(
         self, request: payload_pb2.GetPayloadRequest, context: Context
     ) -> AsyncIterator[payload_pb2.GetPayloadResponse]:
         how = read_options(request.options, context)

@@ -31,9 +31,7 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def ReadStates(  # noqa: N802
-        self, request: reads_pb2.ReadStatesRequest, context: Context
-    ) -> reads_pb2.ReadStatesResponse:
+    async def ReadStates(self, request: reads_pb2.ReadStatesRequest, context: Context) -> reads_pb2.ReadStatesResponse:
         await self._reads.ready(read_options(request.options, context))
         return await self._states(request)
 
@@ -66,9 +64,7 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
         return answers
 
     @calls.unary
-    async def ListStates(  # noqa: N802
-        self, request: reads_pb2.ListStatesRequest, context: Context
-    ) -> reads_pb2.ListStatesResponse:
+    async def ListStates(self, request: reads_pb2.ListStatesRequest, context: Context) -> reads_pb2.ListStatesResponse:
         selection = Selection(request.selection)
         await self._reads.ready(read_options(request.options, context))
         found, next_after = await self._reads.newest_states(
@@ -85,7 +81,7 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
         return response
 
     @calls.unary
-    async def FindCheckpoints(  # noqa: N802
+    async def FindCheckpoints(
         self, request: reads_pb2.FindCheckpointsRequest, context: Context
     ) -> reads_pb2.FindCheckpointsResponse:
         within = Range(request.range.after, request.range.before or MAX_INTEGER)
@@ -100,7 +96,7 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
         )
 
     @calls.unary
-    async def GetOverview(  # noqa: N802
+    async def GetOverview(
         self, request: reads_pb2.GetOverviewRequest, context: Context
     ) -> reads_pb2.GetOverviewResponse:
         listing = summaries.listing(request)
@@ -109,7 +105,7 @@ class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
         return summaries.overview_response(overview, self._headers.make())
 
     @calls.unary
-    async def GetTimeline(  # noqa: N802
+    async def GetTimeline(
         self, request: reads_pb2.GetTimelineRequest, context: Context
     ) -> reads_pb2.GetTimelineResponse:
         last_seq = request.last_seq if request.HasField("last_seq") else MAX_INTEGER

@@ -41,7 +41,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def SetRetention(  # noqa: N802
+    async def SetRetention(
         self, request: retention_pb2.SetRetentionRequest, context: Context
     ) -> retention_pb2.SetRetentionResponse:
         done = await self._retention.set_policy(
@@ -55,7 +55,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         )
 
     @calls.unary
-    async def GetRetention(  # noqa: N802
+    async def GetRetention(
         self, request: retention_pb2.GetRetentionRequest, context: Context
     ) -> retention_pb2.GetRetentionResponse:
         record = await self._retention.policy(request.namespace, read_options(request.options, context))
@@ -63,7 +63,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         return retention_pb2.GetRetentionResponse(header=self._headers.make(), retention=info)
 
     @calls.unary
-    async def PlanRetention(  # noqa: N802
+    async def PlanRetention(
         self, request: retention_pb2.PlanRetentionRequest, context: Context
     ) -> retention_pb2.PlanRetentionResponse:
         page = await self._planner.plan(
@@ -83,7 +83,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         )
 
     @calls.unary
-    async def RunRetention(  # noqa: N802
+    async def RunRetention(
         self, request: retention_pb2.RunRetentionRequest, context: Context
     ) -> retention_pb2.RunRetentionResponse:
         check_name("namespace", request.namespace)
@@ -99,7 +99,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         )
 
     @calls.unary
-    async def PinCheckpoint(  # noqa: N802
+    async def PinCheckpoint(
         self, request: retention_pb2.PinCheckpointRequest, context: Context
     ) -> retention_pb2.PinCheckpointResponse:
         done = await self._retention.pin(
@@ -114,7 +114,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         )
 
     @calls.unary
-    async def CompactLog(  # noqa: N802
+    async def CompactLog(
         self, request: retention_pb2.CompactLogRequest, context: Context
     ) -> retention_pb2.CompactLogResponse:
         before = request.before if request.HasField("before") else None
@@ -124,7 +124,7 @@ class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
         return _compacted(done, header=self._headers.make())
 
     @calls.unary
-    async def DeleteCheckpoints(  # noqa: N802
+    async def DeleteCheckpoints(
         self, request: retention_pb2.DeleteCheckpointsRequest, context: Context
     ) -> retention_pb2.DeleteCheckpointsResponse:
         command = DeleteCheckpoints(

@@ -30,7 +30,7 @@ class SchemaServicer(schema_pb2_grpc.SchemaServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def RegisterSchema(  # noqa: N802
+    async def RegisterSchema(
         self, request: schema_pb2.RegisterSchemaRequest, context: Context
     ) -> schema_pb2.RegisterSchemaResponse:
         done = await self._schemas.register(
@@ -46,7 +46,7 @@ class SchemaServicer(schema_pb2_grpc.SchemaServiceServicer):
         return schema_pb2.RegisterSchemaResponse(header=self._headers.make(), schema=info, replayed=done.replayed)
 
     @calls.unary
-    async def CheckSchema(  # noqa: N802
+    async def CheckSchema(
         self, request: schema_pb2.CheckSchemaRequest, context: Context
     ) -> schema_pb2.CheckSchemaResponse:
         found = await self._schemas.check(
@@ -67,15 +67,13 @@ class SchemaServicer(schema_pb2_grpc.SchemaServiceServicer):
         )
 
     @calls.unary
-    async def GetSchema(  # noqa: N802
-        self, request: schema_pb2.GetSchemaRequest, context: Context
-    ) -> schema_pb2.GetSchemaResponse:
+    async def GetSchema(self, request: schema_pb2.GetSchemaRequest, context: Context) -> schema_pb2.GetSchemaResponse:
         how = read_options(request.options, context)
         record = await self._schemas.get(request.namespace, _subject(request.subject), request.version, how)
         return schema_pb2.GetSchemaResponse(header=self._headers.make(), schema=_info(record, document=True))
 
     @calls.unary
-    async def ListSchemas(  # noqa: N802
+    async def ListSchemas(
         self, request: schema_pb2.ListSchemasRequest, context: Context
     ) -> schema_pb2.ListSchemasResponse:
         subject = _subject(request.subject) if request.HasField("subject") else None

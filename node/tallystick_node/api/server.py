@@ -73,8 +73,8 @@ from tallystick_node.api.retention import RetentionServicer
 from tallystick_node.api.schemas import SchemaServicer
 from tallystick_node.api.steps import StepServicer
 from tallystick_node.api.teams import TeamServicer
-from tallystick_node.host import Host
-from tallystick_node.system import connection_limit
+from tallystick_node.host.interface import Host
+from tallystick_node.host.system import connection_limit
 
 MAX_REQUEST_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of a request. gRPC refuses a larger one as RESOURCE_EXHAUSTED before it is read."""

@@ -34,9 +34,7 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def BeginStep(  # noqa: N802
-        self, request: step_pb2.BeginStepRequest, context: Context
-    ) -> step_pb2.BeginStepResponse:
+    async def BeginStep(self, request: step_pb2.BeginStepRequest, context: Context) -> step_pb2.BeginStepResponse:
         write = _write(request, context)
         done = await self._steps.begin(
             write,
@@ -57,9 +55,7 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
         )
 
     @calls.unary
-    async def EndStep(  # noqa: N802
-        self, request: step_pb2.EndStepRequest, context: Context
-    ) -> step_pb2.EndStepResponse:
+    async def EndStep(self, request: step_pb2.EndStepRequest, context: Context) -> step_pb2.EndStepResponse:
         write, end = _write(request, context), _end(request)
         done = await self._steps.end(
             write,
@@ -74,9 +70,7 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
         return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
 
     @calls.unary
-    async def CompleteStep(  # noqa: N802
-        self, request: step_pb2.CompleteStepRequest, context: Context
-    ) -> step_pb2.EndStepResponse:
+    async def CompleteStep(self, request: step_pb2.CompleteStepRequest, context: Context) -> step_pb2.EndStepResponse:
         write = _write(request, context)
         if request.HasField("expected_seq"):
             write = write._replace(expected_seq=request.expected_seq)
@@ -93,17 +87,13 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
         return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
 
     @calls.unary
-    async def GetStep(  # noqa: N802
-        self, request: step_pb2.GetStepRequest, context: Context
-    ) -> step_pb2.GetStepResponse:
+    async def GetStep(self, request: step_pb2.GetStepRequest, context: Context) -> step_pb2.GetStepResponse:
         named = messages.target(request.agent)
         found = await self._steps.step(named, request.name, read_options(request.options, context))
         return step_pb2.GetStepResponse(header=self._headers.make(), step=self._step(named, found.record, found.end))
 
     @calls.unary
-    async def ListSteps(  # noqa: N802
-        self, request: step_pb2.ListStepsRequest, context: Context
-    ) -> step_pb2.ListStepsResponse:
+    async def ListSteps(self, request: step_pb2.ListStepsRequest, context: Context) -> step_pb2.ListStepsResponse:
         named, how = messages.target(request.agent), read_options(request.options, context)
         if request.results_only:
             results = await self._steps.results(named, request.after, request.limit, how)
@@ -121,9 +111,7 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
         return step_pb2.ListStepsResponse(header=self._headers.make(), steps=listed, more=more)
 
     @calls.unary
-    async def BeginTurn(  # noqa: N802
-        self, request: step_pb2.BeginTurnRequest, context: Context
-    ) -> step_pb2.TurnResponse:
+    async def BeginTurn(self, request: step_pb2.BeginTurnRequest, context: Context) -> step_pb2.TurnResponse:
         write = _write(request, context)
         return self._turned(
             await self._steps.begin_turn(
@@ -137,9 +125,7 @@ class StepServicer(step_pb2_grpc.StepServiceServicer):
         )
 
     @calls.unary
-    async def EndTurn(  # noqa: N802
-        self, request: step_pb2.EndTurnRequest, context: Context
-    ) -> step_pb2.TurnResponse:
+    async def EndTurn(self, request: step_pb2.EndTurnRequest, context: Context) -> step_pb2.TurnResponse:
         write = _write(request, context)
         return self._turned(
             await self._steps.end_turn(

@@ -32,9 +32,7 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         self._headers = headers
 
     @calls.unary
-    async def Transact(  # noqa: N802
-        self, request: team_pb2.TransactRequest, context: Context
-    ) -> team_pb2.TransactResponse:
+    async def Transact(self, request: team_pb2.TransactRequest, context: Context) -> team_pb2.TransactResponse:
         done = await self._teams.transact(
             request.namespace,
             [_part(request.namespace, part) for part in request.parts],
@@ -45,7 +43,7 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         return _transaction(done, header=self._headers.make())
 
     @calls.unary
-    async def TransactAndDelete(  # noqa: N802
+    async def TransactAndDelete(
         self, request: team_pb2.TransactAndDeleteRequest, context: Context
     ) -> team_pb2.TransactAndDeleteResponse:
         asked = request.transaction
@@ -61,9 +59,7 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         )
 
     @calls.unary
-    async def DeleteTeam(  # noqa: N802
-        self, request: team_pb2.DeleteTeamRequest, context: Context
-    ) -> team_pb2.DeleteTeamResponse:
+    async def DeleteTeam(self, request: team_pb2.DeleteTeamRequest, context: Context) -> team_pb2.DeleteTeamResponse:
         if not (request.prefix or request.all_agents):
             raise Invalid(
                 "the empty prefix matches all agents of the namespace: set all_agents to delete them",
@@ -85,7 +81,7 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         )
 
     @calls.unary
-    async def TakeTeamCheckpoint(  # noqa: N802
+    async def TakeTeamCheckpoint(
         self, request: team_pb2.TakeTeamCheckpointRequest, context: Context
     ) -> team_pb2.TakeTeamCheckpointResponse:
         command = TakeTeamCheckpoint(
@@ -106,14 +102,14 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         )
 
     @calls.unary
-    async def GetTeamCheckpoint(  # noqa: N802
+    async def GetTeamCheckpoint(
         self, request: team_pb2.GetTeamCheckpointRequest, context: Context
     ) -> team_pb2.GetTeamCheckpointResponse:
         record = await self._teams.get(request.namespace, request.name, read_options(request.options, context))
         return team_pb2.GetTeamCheckpointResponse(header=self._headers.make(), checkpoint=_info(record, is_whole=True))
 
     @calls.unary
-    async def ListTeamCheckpoints(  # noqa: N802
+    async def ListTeamCheckpoints(
         self, request: team_pb2.ListTeamCheckpointsRequest, context: Context
     ) -> team_pb2.ListTeamCheckpointsResponse:
         how = read_options(request.options, context)
@@ -122,7 +118,7 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         return team_pb2.ListTeamCheckpointsResponse(header=self._headers.make(), checkpoints=listed, more=page.more)
 
     @calls.unary
-    async def DeleteTeamCheckpoint(  # noqa: N802
+    async def DeleteTeamCheckpoint(
         self, request: team_pb2.DeleteTeamCheckpointRequest, context: Context
     ) -> team_pb2.DeleteTeamCheckpointResponse:
         actor = calls.actor(context, request.actor)
@@ -134,9 +130,7 @@ class TeamServicer(team_pb2_grpc.TeamServiceServicer):
         )
 
     @calls.unary
-    async def ReadTeam(  # noqa: N802
-        self, request: team_pb2.ReadTeamRequest, context: Context
-    ) -> team_pb2.ReadTeamResponse:
+    async def ReadTeam(self, request: team_pb2.ReadTeamRequest, context: Context) -> team_pb2.ReadTeamResponse:
         page = await self._teams.states(
             request.namespace,
             request.name,

@@ -30,7 +30,7 @@ from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.interfaces import DocumentWorker
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.storage.encryption.data_keys import DataKey
@@ -71,12 +71,12 @@ class Backups:
     """Creates backups of one node."""
 
     def __init__(
-        self, config: NodeConfig, host: Host, access: ReplicatedLog, sources: Sources, unix_ms: Callable[[], int]
+        self, config: NodeConfig, host: Host, log: ReplicatedLog, sources: Sources, unix_ms: Callable[[], int]
     ) -> None:
         self._config = config
         self._host = host
         self._unix_ms = unix_ms
-        self._access = access
+        self._log = log
         self._sources = sources
         self._numbers = itertools.count(1)
 
@@ -102,7 +102,7 @@ class Backups:
             Corrupt: the check found damage.
         """
         begun_unix_ms = self._unix_ms()
-        await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+        await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
         self._check_space()
         files: dict[str, Path] = {}
         try:

@@ -27,7 +27,7 @@ from tallystick_node.backups import file
 from tallystick_node.backups.access import KeptAccess, RestoredAccess, restored_document
 from tallystick_node.backups.data_folder import JOURNAL_NAME, cluster_of, copy_data
 from tallystick_node.backups.keys import RestoreKeys, restore_keys
-from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, NEWEST_VERSION, Members, decode_members
+from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
@@ -54,6 +54,7 @@ from tallystick_node.storage.state.install import STATE_NAME
 from tallystick_node.storage.state.leases import highest_epoch, save_epoch_floor
 from tallystick_node.storage.state.sql_schema import open_sql
 from tallystick_node.storage.state.verify import verify
+from tallystick_node.versions import NEWEST_VERSION
 
 UNFINISHED_NAME: Final = RESTORING_NAME
 NAMESPACE: Final = "default"

@@ -60,7 +60,9 @@ def compact_files(
         return
     if nodes:
         raise click.UsageError("name nodes or a folder, not both")
-    from tallystick_node.file_compaction import compact_folder  # imported here, since only folders need the storage
+    from tallystick_node.runtime.file_compaction import (
+        compact_folder,  # imported here, since only folders need the storage
+    )
 
     try:
         with _data_of(folder) as data, open_stopped_folder(data, with_store_keys(masters), lock=False):

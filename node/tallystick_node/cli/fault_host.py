@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from tallystick_node.config.values import ConfigError
 from tallystick_node.config.variable_checks import TEST_MACHINE
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.files import AppendFile, RealFile, RealFiles
 

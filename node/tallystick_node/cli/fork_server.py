@@ -56,7 +56,7 @@ def main() -> None:
         import uvloop  # noqa: F401
 
         import tallystick_node.cli.serve
-        import tallystick_node.node  # noqa: F401
+        import tallystick_node.runtime.node  # noqa: F401
     gc.freeze()  # keeps memory pages shared, since garbage collection does not write to them
     request = _Server(socket.socket(fileno=0)).run()
     if request is not None:

@@ -25,11 +25,11 @@ from tallystick_node.config.settings import SETTINGS
 from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.values import ConfigError, NodeConfig
 from tallystick_node.config.variable_checks import TEST_MACHINE, unknown_names
+from tallystick_node.host.system import ParentExitedError, exit_with_parent, harden_process
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.encryption.node_keys import MasterKeys
 from tallystick_node.storage.encryption.recovery_key import read_public_half
 from tallystick_node.storage.errors import StorageError
-from tallystick_node.system import ParentExitedError, exit_with_parent, harden_process
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +90,7 @@ def _tracing(config: NodeConfig) -> AbstractContextManager[None]:
     if config.otlp_endpoint is None:
         return nullcontext()
     try:
-        from tallystick_node.tracing import export_spans
+        from tallystick_node.runtime.tracing import export_spans
     except ImportError as error:
         raise ConfigError("otlp_endpoint", f"needs OpenTelemetry: {install_advice('otel')}") from error
     return export_spans(config, config.otlp_endpoint)
@@ -98,7 +98,7 @@ def _tracing(config: NodeConfig) -> AbstractContextManager[None]:
 
 def _run(config: NodeConfig) -> None:
     # imported here, so that an invalid setting is reported before the node's packages are loaded
-    from tallystick_node import serving
+    from tallystick_node.runtime import serving
 
     host = None
     if folder := os.environ.get(TEST_MACHINE):

@@ -22,7 +22,7 @@ from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode
 from tallystick_node.cli.output import cell, console, size, table, write_json
 from tallystick_node.cli.tls_check import tls_mismatch
-from tallystick_node.consensus.members import NEWEST_VERSION
+from tallystick_node.versions import NEWEST_VERSION
 
 _COLUMNS = (
     "node", "endpoint", "role", "term", "commit", "applied", "durable", "lag",

@@ -18,8 +18,6 @@ MAX_MEMBERS: Final = 16
 
 FIRST_VERSION: Final = 1
 """Version of a cluster whose members entry has none."""
-NEWEST_VERSION: Final = 7
-"""Newest minor peer version that this program reads. A cluster uses it once all of its members read it."""
 FIRST_GROUP: Final = 1
 """Group of the revisions of a cluster whose members entry has none."""
 

@@ -28,7 +28,7 @@ from tallystick.peer.v1.peer_pb2 import (
 from tallystick_node.consensus.entries import decode_entry, encode_commands, encode_members_entry
 from tallystick_node.consensus.interfaces import CommittedEntry
 from tallystick_node.consensus.member_changes import LeaderView, apply_member_change
-from tallystick_node.consensus.members import NEWEST_VERSION, Members
+from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.proposals import Applied, Proposal, Undecided
 from tallystick_node.consensus.request_handler import Addressed, Outcome, RequestHandler, Result
 from tallystick_node.consensus.settings import (
@@ -42,6 +42,7 @@ from tallystick_node.consensus.settings import (
 )
 from tallystick_node.consensus.version_upgrade import Known, raised_members
 from tallystick_node.storage.journal.journal import Entry, Flush
+from tallystick_node.versions import NEWEST_VERSION
 
 _NO_PROPOSAL: Final = bytes(16)
 """Replaces the proposal id of an entry that no caller waits for."""

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tallystick_node.consensus.members import FIRST_VERSION, NEWEST_VERSION, Members
+from tallystick_node.consensus.members import FIRST_VERSION, Members
+from tallystick_node.versions import NEWEST_VERSION
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,8 +19,8 @@ from tallystick_node.folder.keys import check_encrypted, decrypt_if_asked, maste
 from tallystick_node.folder.log_file import LogFile
 from tallystick_node.folder.sign_of_life import SignOfLife
 from tallystick_node.folder.watch import FolderWatch
-from tallystick_node.node import Node
-from tallystick_node.serving import serve
+from tallystick_node.runtime.node import Node
+from tallystick_node.runtime.serving import serve
 from tallystick_node.storage.identity import FOLDER_NODE_ID, stored_cluster_id
 
 

@@ -20,7 +20,7 @@ from typing import Final
 from tallystick._folder.files import ALIVE_NAME
 from tallystick._folder.limits import SILENT_S
 from tallystick.errors import Reason, Unavailable
-from tallystick_node.system import boot_id
+from tallystick_node.host.system import boot_id
 
 _POLL_S: Final = 0.1
 _BYTES: Final = 256

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import grpc
 
 from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.grpc_setup import JOIN_METHOD, PEER_SERVICE, PeerCredentials, open_channel
 from tallystick_node.peers.identity import LocalNode, PeerIdentity, to_metadata

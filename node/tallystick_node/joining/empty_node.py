@@ -21,7 +21,7 @@ import grpc
 
 from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.joining.calls import ask_to_join, serve_join
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE, SERVER_OPTIONS, configured_credentials, listen

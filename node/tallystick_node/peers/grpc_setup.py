@@ -22,7 +22,7 @@ import grpc
 from tallystick._pem import load_pem, read_pem
 from tallystick._rpc.channels import ReplaceableChannel
 from tallystick_node.config.values import TLSConfig
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.identity import certificate_name
 from tallystick_node.peers.limits import KEEPALIVE_S
 

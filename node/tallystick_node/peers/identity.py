@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.consensus.members import NEWEST_VERSION
+from tallystick_node.versions import NEWEST_VERSION
 
 PEER_VERSION: Final = f"1.{NEWEST_VERSION}"
 """Version of the protocol between nodes, as major.minor."""

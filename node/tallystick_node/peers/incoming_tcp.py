@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tallystick._rpc.frames import FrameConnection
-from tallystick_node.frame_server import FrameServer
+from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.limits import KEEPALIVE_S
 from tallystick_node.peers.refusals import PeerRefusedError

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.consensus.members import FIRST_VERSION
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import LinkCounters, Refusal
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode

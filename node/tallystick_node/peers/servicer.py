@@ -20,7 +20,7 @@ import grpc
 from tallystick.log.v1 import log_pb2
 from tallystick.peer.v1.peer_pb2 import LinkStatus
 from tallystick_node.consensus.interfaces import Receiver
-from tallystick_node.consensus.members import FIRST_VERSION, NEWEST_VERSION
+from tallystick_node.consensus.members import FIRST_VERSION
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.counters import IncomingCounters, Refusal
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE
@@ -30,6 +30,7 @@ from tallystick_node.peers.member_logs import MemberLogs
 from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.send_queue import BadFrameError, FrameTooLargeError, split_frame
 from tallystick_node.peers.streams import Incarnations, Stream, Streams
+from tallystick_node.versions import NEWEST_VERSION
 
 _log: Final = logging.getLogger(__name__)
 

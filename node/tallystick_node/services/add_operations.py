@@ -13,7 +13,7 @@ ADD_VERSION: Final = 3
 
 
 async def catch_up_for_adds(
-    access: ReplicatedLog, version: Callable[[], int], operations: Iterable[state_pb2.Operation], timeout_s: float
+    log: ReplicatedLog, version: Callable[[], int], operations: Iterable[state_pb2.Operation], timeout_s: float
 ) -> None:
     """Apply all committed entries if `check_adds` would refuse now: one of them may raise the version.
 
@@ -21,7 +21,7 @@ async def catch_up_for_adds(
         Unavailable: no majority answered.
     """
     if version() < ADD_VERSION and _has_add(operations):
-        await access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+        await log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
 
 
 def check_adds(version: int, operations: Iterable[state_pb2.Operation]) -> None:

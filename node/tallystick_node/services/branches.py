@@ -59,9 +59,9 @@ class BranchService:
     """
 
     def __init__(
-        self, access: ReplicatedLog, reads: StateQueries, clock_ms: Callable[[], int], version: Callable[[], int]
+        self, log: ReplicatedLog, reads: StateQueries, clock_ms: Callable[[], int], version: Callable[[], int]
     ) -> None:
-        self._access = access
+        self._log = log
         self._reads = reads
         self._clock_ms = clock_ms
         self._version = version
@@ -128,9 +128,9 @@ class BranchService:
             Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
             Undecided: as `fork`.
         """
-        await self._access.wait_version(self._version, _COPIES_SINCE, "copying an agent", write.timeout_s)
+        await self._log.wait_version(self._version, _COPIES_SINCE, "copying an agent", write.timeout_s)
         command = CopyAgent(self._clock_ms(), write.target, name, expected_seq=write.expected_seq, actor=write.actor)
-        return await self._access.decide(encode_command(with_key(command, write.key)), write.timeout_s, CopyResult)
+        return await self._log.decide(encode_command(with_key(command, write.key)), write.timeout_s, CopyResult)
 
     async def branches(self, target: Target, after: str, limit: int, read_from: ReadOptions) -> Page[Branch]:
         """Return a page of an agent's branches, by name. The branch in `target` is ignored.
@@ -140,9 +140,9 @@ class BranchService:
             Unavailable, Undecided: this node cannot provide the requested consistency.
         """
         check_target(target)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.branches(target, after, items))
+        return self._log.read_or_stop(lambda: self._reads.branches(target, after, items))
 
     async def _fork(self, write: WriteOptions, branch: str, at: At, at_seq: int | None) -> ForkResult:
         command = Fork(self._clock_ms(), write.target, branch, at_seq, actor=write.actor)
@@ -150,8 +150,8 @@ class BranchService:
 
     async def _transaction_end(self, position: int, timeout_s: float) -> int:
         with contextlib.suppress(Compacted):  # there is no such position, which `core` refuses
-            await self._access.ready(ReadOptions(Consistency.SESSION, position, timeout_s))
-        return self._access.read_or_stop(lambda: self._reads.transaction_end(position))
+            await self._log.ready(ReadOptions(Consistency.SESSION, position, timeout_s))
+        return self._log.read_or_stop(lambda: self._reads.transaction_end(position))
 
     async def _seq(self, write: WriteOptions, at: At) -> int | None:
         match at:
@@ -161,11 +161,11 @@ class BranchService:
                 return at.seq
             case _:
                 timeout_s = min(write.timeout_s, BARRIER_TIMEOUT_S)
-                await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
-                return self._access.read_or_stop(lambda: self._reads.seq_at(write.target, at))
+                await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+                return self._log.read_or_stop(lambda: self._reads.seq_at(write.target, at))
 
     async def _decide(self, command: BranchCommand, timeout_s: float, expected: type[OutcomeT]) -> OutcomeT:
-        return await self._access.decide(encode_command(command), timeout_s, expected)
+        return await self._log.decide(encode_command(command), timeout_s, expected)
 
 
 def _point_text(at: At) -> str:

@@ -150,8 +150,8 @@ class Changes:
 class CausalityService:
     """Use cases of causal order."""
 
-    def __init__(self, access: ReplicatedLog, reads: CausalityQueries, feed: Feed, contexts: ContextChanges) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: CausalityQueries, feed: Feed, contexts: ContextChanges) -> None:
+        self._log = log
         self._reads = reads
         self._feed = feed
         self._contexts = contexts
@@ -169,9 +169,9 @@ class CausalityService:
         check_target(b[0])
         if a[0].namespace != b[0].namespace:
             raise Invalid("cannot compare two namespaces", metadata={"field": "namespace"})
-        await self._access.ready(read_from)
-        first = self._access.read_or_stop(lambda: self._reads.point(*a))
-        second = self._access.read_or_stop(lambda: self._reads.point(*b))
+        await self._log.ready(read_from)
+        first = self._log.read_or_stop(lambda: self._reads.point(*a))
+        second = self._log.read_or_stop(lambda: self._reads.point(*b))
         if first.place[:2] == second.place[:2]:
             return ComparisonResult(first, second, causality_pb2.CAUSAL_RELATION_SAME, Found(is_before=False))
         if first.place.position < second.place.position:
@@ -186,12 +186,12 @@ class CausalityService:
 
     async def _search(self, earlier: QueriedMutation, later: QueriedMutation) -> Found:
         if earlier.place.log != later.place.log:
-            self._access.read_or_stop(lambda: self._reads.check_kept(later))
+            self._log.read_or_stop(lambda: self._reads.check_kept(later))
         search = self._reads.search(earlier.place, later.place, limits.COMPARED_OBSERVATIONS)
         with contextlib.closing(search):
             while True:
                 try:
-                    self._access.read_or_stop(lambda: next(search))
+                    self._log.read_or_stop(lambda: next(search))
                 except StopIteration as ended:
                     found: Found = ended.value
                     return found
@@ -206,7 +206,7 @@ class CausalityService:
         """
         check_name("namespace", namespace)
         seen = admit_observed(observed)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         return await self._changes(namespace, seen, observed.contexts, read_from)
 
     async def watch_changed(
@@ -226,7 +226,7 @@ class CausalityService:
         seen = admit_observed(observed)
         agents = {each.agent for each in seen}
         reported: dict[str, bytes] = {}
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         waking = ChangeNotifier(self._feed, namespace, agents, {each.name for each in observed.contexts}, is_cut_off)
         with self._contexts.listen(namespace, observed.contexts, waking.wake):
             async with waking:
@@ -249,11 +249,11 @@ class CausalityService:
         read_from: ReadOptions,
     ) -> Changes:
         may_lag = read_from.consistency is Consistency.LOCAL
-        logs = self._access.read_or_stop(lambda: [self._log(namespace, each, may_lag) for each in seen])
+        logs = self._log.read_or_stop(lambda: [self._changed_log(namespace, each, may_lag) for each in seen])
         asked = [await self._contexts.changed(namespace, each, read_from.timeout_s) for each in contexts]
         return Changes([each for each in logs if each is not None], [each for each in asked if each is not None])
 
-    def _log(self, namespace: str, seen: ObservedLog, may_lag: bool) -> causality_pb2.ChangedLog | None:
+    def _changed_log(self, namespace: str, seen: ObservedLog, may_lag: bool) -> causality_pb2.ChangedLog | None:
         log = self._reads.log(Target(namespace, seen.agent, seen.branch))
         changed = causality_pb2.ChangedLog(agent=seen.agent, branch=seen.branch, seen_seq=seen.seq)
         if log is None:

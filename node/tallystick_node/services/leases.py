@@ -32,9 +32,9 @@ class LeaseService:
     """
 
     def __init__(
-        self, access: ReplicatedLog, reads: LeaseQueries, clock_ms: Callable[[], int], version: Callable[[], int]
+        self, log: ReplicatedLog, reads: LeaseQueries, clock_ms: Callable[[], int], version: Callable[[], int]
     ) -> None:
-        self._access = access
+        self._log = log
         self._reads = reads
         self._clock_ms = clock_ms
         self._version = version
@@ -85,7 +85,7 @@ class LeaseService:
             except Refused as error:
                 results[at] = error
         outcomes = [
-            each for data in batch_commands(encoded.values()) for each in await self._access.propose(data, timeout_s)
+            each for data in batch_commands(encoded.values()) for each in await self._log.propose(data, timeout_s)
         ]
         for at, outcome in zip(encoded, outcomes, strict=True):
             try:
@@ -117,7 +117,7 @@ class LeaseService:
             Unavailable, Undecided: this node cannot provide the requested consistency.
         """
         check_target(target)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         return self.known(target)
 
     async def leases(
@@ -133,13 +133,13 @@ class LeaseService:
         check_name("namespace", namespace)
         if prefix:
             check_name("prefix", prefix)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         narrow, read = visible.agents(rights, namespace), partial(self._reads.leases, namespace, prefix, after)
-        return await visible_page(self._access, prefix, after.agent if after else "", limit, narrow, read)
+        return await visible_page(self._log, prefix, after.agent if after else "", limit, narrow, read)
 
     def known(self, target: Target) -> LeaseRecord | None:
         """Return the lease of a log as this node has applied it, or None if it was never acquired."""
-        return self._access.read_or_stop(lambda: self._reads.lease(target))
+        return self._log.read_or_stop(lambda: self._reads.lease(target))
 
     async def _decide(self, command: LeaseCommand, timeout_s: float) -> LeaseResult:
-        return await self._access.decide(encode_command(command), timeout_s, LeaseResult)
+        return await self._log.decide(encode_command(command), timeout_s, LeaseResult)

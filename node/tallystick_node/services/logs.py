@@ -93,7 +93,7 @@ class LogService:
 
     def __init__(
         self,
-        access: ReplicatedLog,
+        log: ReplicatedLog,
         reads: StateQueries,
         feed: Feed,
         checks: SchemaChecks,
@@ -102,7 +102,7 @@ class LogService:
         version: Callable[[], int],
     ) -> None:
         self._version = version
-        self._access = access
+        self._log = log
         self._checks = checks
         self._reads = reads
         self._visible = VisibleLogs(reads)
@@ -113,23 +113,23 @@ class LogService:
     @property
     def position(self) -> int:
         """Global position that this node has applied."""
-        return self._access.position
+        return self._log.position
 
     async def ready(self, read_from: ReadOptions) -> None:
         """Wait until this node can serve reads with these options. Raises as `read`."""
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
 
     def has_schema(self, target: Target) -> bool:
         """Return whether the states of an agent have a schema."""
-        return self._access.read_or_stop(lambda: self._reads.registry.schema_for_agent(target)) is not None
+        return self._log.read_or_stop(lambda: self._reads.registry.schema_for_agent(target)) is not None
 
     def has_schemas(self, namespace: str) -> bool:
         """Return whether a namespace has schemas, of states or of events."""
-        return self._access.read_or_stop(lambda: self._reads.registry.position(namespace)) > 0
+        return self._log.read_or_stop(lambda: self._reads.registry.position(namespace)) > 0
 
     def is_head_quick(self, target: Target) -> bool:
         """Return whether reading an agent's newest state is fast."""
-        return self._access.read_or_stop(lambda: self._reads.is_head_quick(target))
+        return self._log.read_or_stop(lambda: self._reads.is_head_quick(target))
 
     # Writes
 
@@ -142,8 +142,8 @@ class LogService:
             Undecided: the write may have been committed; retry with the same key.
         """
         if write.checkpoint is not None:
-            await self._access.wait_begun(write.timeout_s)
-        await catch_up_for_adds(self._access, self._version, _operations(mutations), write.timeout_s)
+            await self._log.wait_begun(write.timeout_s)
+        await catch_up_for_adds(self._log, self._version, _operations(mutations), write.timeout_s)
         (decided,) = await self._checks.decide([self._encode_append(write, mutations, epoch)], write.timeout_s)
         return _unwrap_append(decided)
 
@@ -155,7 +155,7 @@ class LogService:
             Unavailable, Undecided: as `append`.
         """
         command = replace(command, time_unix_ms=self._clock_ms())
-        return await self._access.decide(encode_request(command, key), timeout_s, CheckpointResult)
+        return await self._log.decide(encode_request(command, key), timeout_s, CheckpointResult)
 
     async def delete_agent(self, write: WriteOptions, epoch: int) -> DeleteResult:
         """Delete an agent with its log, states and checkpoints.
@@ -172,7 +172,7 @@ class LogService:
             epoch=epoch,
         )
         key = write.key or self._new_key()  # deletions are counted by their keys, for the effects of steps
-        return await self._access.decide(encode_request(command, key), write.timeout_s, DeleteResult)
+        return await self._log.decide(encode_request(command, key), write.timeout_s, DeleteResult)
 
     async def append_in_order(
         self, appends: Sequence[tuple[WriteOptions, Sequence[state_pb2.Mutation], int]], timeout_s: float
@@ -183,9 +183,9 @@ class LogService:
             Unavailable, Undecided: as `append`, for all appends that were not refused before the proposal.
         """
         if any(write.checkpoint is not None for write, _, _ in appends):
-            await self._access.wait_begun(timeout_s)
+            await self._log.wait_begun(timeout_s)
         operations = _operations(mutation for _, mutations, _ in appends for mutation in mutations)
-        await catch_up_for_adds(self._access, self._version, operations, timeout_s)
+        await catch_up_for_adds(self._log, self._version, operations, timeout_s)
         admitted = [self._encode_or_refuse(*append) for append in appends]
         outcomes = await self._checks.decide([each for each in admitted if isinstance(each, Asked)], timeout_s)
         decided = iter(outcomes)
@@ -232,7 +232,7 @@ class LogService:
         Raises:
             NotFound: the agent or branch does not exist.
         """
-        return self._access.read_or_stop(lambda: self._quick_state(target))
+        return self._log.read_or_stop(lambda: self._quick_state(target))
 
     def _quick_state(self, target: Target) -> tuple[StateRead, int] | None:
         check_target(target)
@@ -250,21 +250,21 @@ class LogService:
         """
         check_target(target)
         tail_limit = page_items("tail_limit", tail_limit) if tail_limit else 0
-        await self._access.ready(read_from)
-        state = await self._access.looked_up_in_time(lambda: self._reads.state(target, at))
-        version = self._access.read_or_stop(lambda: self._reads.registry.version_at(target, state.seq))
+        await self._log.ready(read_from)
+        state = await self._log.looked_up_in_time(lambda: self._reads.state(target, at))
+        version = self._log.read_or_stop(lambda: self._reads.registry.version_at(target, state.seq))
         return replace(self._with_tail(target, at, state, tail_limit), state_version=version)
 
     def _with_tail(self, target: Target, at: At, state: StateRead, tail_limit: int) -> RehydratedState:
         if isinstance(at, AtLastTurn):
-            return self._access.read_or_stop(lambda: self._since_turn(target, state, tail_limit))
+            return self._log.read_or_stop(lambda: self._since_turn(target, state, tail_limit))
         if not tail_limit:
             return RehydratedState(state, [], tail_truncated=False)
         first = state.checkpoint.seq if state.checkpoint is not None else 0
         if state.seq < state.oldest_seq:  # only the state is left; its mutations were removed
             return RehydratedState(state, [], tail_truncated=first < state.seq)
         first = max(first, state.oldest_seq)
-        page = self._access.read_or_stop(lambda: self._reads.mutations(target, first, tail_limit))
+        page = self._log.read_or_stop(lambda: self._reads.mutations(target, first, tail_limit))
         tail = [mutation for mutation in page.items if mutation.seq <= state.seq]
         reached = tail[-1].seq if tail else first
         return RehydratedState(state, tail, tail_truncated=reached < state.seq)
@@ -281,25 +281,25 @@ class LogService:
     ) -> Page[MutationEvent]:
         """Return a page of a log's mutations. Raises as `read`."""
         check_target(target)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.mutations(target, after_seq, items))
+        return self._log.read_or_stop(lambda: self._reads.mutations(target, after_seq, items))
 
     async def get_checkpoint(self, target: Target, name: str, read_from: ReadOptions) -> CheckpointEvent:
         """Return a checkpoint. Raises as `read`."""
         check_target(target)
         check_name("name", name)
-        await self._access.ready(read_from)
-        return self._access.read_or_stop(lambda: self._reads.checkpoint(target, name))
+        await self._log.ready(read_from)
+        return self._log.read_or_stop(lambda: self._reads.checkpoint(target, name))
 
     async def checkpoints(
         self, target: Target, after_position: int, limit: int, read_from: ReadOptions
     ) -> Page[CheckpointEvent]:
         """Return a page of a log's checkpoints, oldest first. Raises as `read`."""
         check_target(target)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.checkpoints(target, after_position, items))
+        return self._log.read_or_stop(lambda: self._reads.checkpoints(target, after_position, items))
 
     async def agents(
         self, namespace: str, prefix: str, after: str, limit: int, read_from: ReadOptions, rights: Rights = unrestricted
@@ -308,10 +308,10 @@ class LogService:
         check_name("namespace", namespace)
         if prefix:
             check_name("prefix", prefix)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         narrow = self._visible.agents(rights, namespace, prefix)
         read = partial(self._reads.agents, namespace, prefix, after)
-        return await visible_page(self._access, prefix, after, limit, narrow, read)
+        return await visible_page(self._log, prefix, after, limit, narrow, read)
 
     def asker(self, log: LogRecord) -> str:
         """Return the agent that a question of a filtered listing belongs to, else ""."""
@@ -321,13 +321,13 @@ class LogService:
         self, after: str, limit: int, read_from: ReadOptions, rights: Rights = unrestricted
     ) -> Page[str]:
         """Return a page of the namespaces that have agents or contexts, and a grant to read. Raises as `read`."""
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         read = partial(self._reads.log_lists.namespaces, after)
-        return await visible_page(self._access, "", after, limit, visible.namespaces(rights), read)
+        return await visible_page(self._log, "", after, limit, visible.namespaces(rights), read)
 
     def state_version(self, log: LogRecord) -> int:
         """Return the version of the schema that a log's newest state follows, or 0 if it has no schema."""
-        return self._access.read_or_stop(lambda: self._reads.registry.version_at_head(log))
+        return self._log.read_or_stop(lambda: self._reads.registry.version_at_head(log))
 
     # Watches
 
@@ -351,13 +351,13 @@ class LogService:
             shown = partial(self._visible.events, rights, watched.namespace, watched.prefix or "")
             watched = replace(watched, visible=shown)
         if after is not None:
-            await self._access.reach(after, timeout_s)
+            await self._log.reach(after, timeout_s)
         async with contextlib.aclosing(self._feed.watch(watched, after)) as batches:
             try:
                 async for batch in batches:
                     yield batch
             except (DatabaseDamagedError, DiskFailedError) as error:
-                raise self._access.stop_for_damage(error) from error
+                raise self._log.stop_for_damage(error) from error
 
 
 def _operations(mutations: Iterable[state_pb2.Mutation]) -> Iterator[state_pb2.Operation]:

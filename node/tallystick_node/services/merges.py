@@ -25,8 +25,8 @@ class MergeService:
         version: returns the newest version that every member reads.
     """
 
-    def __init__(self, access: ReplicatedLog, reads: MergeQueries, version: Callable[[], int]) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: MergeQueries, version: Callable[[], int]) -> None:
+        self._log = log
         self._reads = reads
         self._version = version
 
@@ -49,11 +49,11 @@ class MergeService:
             raise Invalid(f"a merge has 1 to {limits.AGENT_BRANCHES} points", metadata={"field": "points"})
         for target, _ in (*points, other):
             check_target(target)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         with contextlib.closing(self._reads.bases(points, other)) as search:
             while True:
                 try:
-                    self._access.read_or_stop(lambda: next(search))
+                    self._log.read_or_stop(lambda: next(search))
                 except StopIteration as ended:
                     found: MergeBases = ended.value
                     return found

@@ -44,8 +44,8 @@ class Overview(NamedTuple):
 class Overviews:
     """Serves overviews. Callers wait for their consistency first."""
 
-    def __init__(self, access: ReplicatedLog, reads: StateQueries) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: StateQueries) -> None:
+        self._log = log
         self._reads = reads
         self._indexes: OrderedDict[str, ActivityIndex] = OrderedDict()
         self._one_batch = asyncio.Lock()
@@ -73,7 +73,7 @@ class Overviews:
         ranges = [each.cut(*wanted) for each in agent_ranges(rights, listing.namespace)]
         counts = {activity: sum(map(len, _places(names, ranges))) for activity, names in index.names.items()}
         names = _first_names(index, listing, ranges)
-        agents = self._access.read_or_stop(partial(self._summaries, index, listing.namespace, names[: listing.limit]))
+        agents = self._log.read_or_stop(partial(self._summaries, index, listing.namespace, names[: listing.limit]))
         next_after = agents[-1].name if len(names) > listing.limit else ""
         return Overview(counts, agents, next_after, index.position, index.has_reached(position) and not index.is_cut)
 
@@ -89,7 +89,7 @@ class Overviews:
     def _advance(self, namespace: str) -> None:
         index = self._index(namespace)
         del self._indexes[namespace]  # it is not kept if the batch fails
-        self._access.read_or_stop(index.advance)
+        self._log.read_or_stop(index.advance)
         others = sum(map(len, self._indexes.values()))
         while self._indexes and others + len(index) > limits.OVERVIEW_AGENTS:
             others -= len(self._indexes.popitem(last=False)[1])

@@ -47,8 +47,8 @@ class PayloadService:
         clock_ms: Unix time in milliseconds, for the timestamps of commands.
     """
 
-    def __init__(self, access: ReplicatedLog, reads: PayloadQueries, clock_ms: Callable[[], int]) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: PayloadQueries, clock_ms: Callable[[], int]) -> None:
+        self._log = log
         self._reads = reads
         self._clock_ms = clock_ms
 
@@ -61,12 +61,12 @@ class PayloadService:
         """
         check_name("namespace", namespace)
         check_hashes("hashes", hashes, limits.PAYLOAD_CHUNKS)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         wanted = list(dict.fromkeys(hashes))
         missing: list[bytes] = []
         for first in range(0, len(wanted), LOOKED_UP_AT_ONCE):
             some = wanted[first : first + LOOKED_UP_AT_ONCE]
-            missing += self._access.read_or_stop(partial(self._reads.missing, namespace, some))
+            missing += self._log.read_or_stop(partial(self._reads.missing, namespace, some))
             await asyncio.sleep(0)
         return missing
 
@@ -80,7 +80,7 @@ class PayloadService:
             Unavailable, Undecided: as `LogService.append`; retrying is safe.
         """
         command = PutChunks(self._clock_ms(), namespace, tuple(chunks), actor)
-        return await self._access.decide(encode_command(command), timeout_s, ChunksResult)
+        return await self._log.decide(encode_command(command), timeout_s, ChunksResult)
 
     async def put(self, namespace: str, manifest: bytes, *, actor: str, timeout_s: float) -> PayloadResult:
         """Create a payload of stored chunks. If it exists, restart the time for which it is kept without a reference.
@@ -90,7 +90,7 @@ class PayloadService:
             Unavailable, Undecided: as `LogService.append`; retrying is safe.
         """
         command = PutPayload(self._clock_ms(), namespace, manifest, actor)
-        return await self._access.decide(encode_command(command), timeout_s, PayloadResult)
+        return await self._log.decide(encode_command(command), timeout_s, PayloadResult)
 
     async def describe(self, namespace: str, payload_id: bytes, read_from: ReadOptions) -> tuple[PayloadRecord, bytes]:
         """Return a payload's record and manifest.
@@ -101,11 +101,11 @@ class PayloadService:
         """
         check_name("namespace", namespace)
         check_hashes("id", [payload_id], 1)
-        await self._access.ready(read_from)
-        record = self._access.read_or_stop(lambda: self._reads.payload(namespace, payload_id))
+        await self._log.ready(read_from)
+        record = self._log.read_or_stop(lambda: self._reads.payload(namespace, payload_id))
         if record is None:
             raise payload_not_found(namespace, payload_id, {})
-        return record, self._access.read_or_stop(lambda: self._reads.manifest(record))
+        return record, self._log.read_or_stop(lambda: self._reads.manifest(record))
 
     async def payloads(
         self, namespace: str, after: bytes, limit: int, read_from: ReadOptions
@@ -117,10 +117,10 @@ class PayloadService:
         check_name("namespace", namespace)
         if after:
             check_hashes("after", [after], 1)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        page = self._access.read_or_stop(lambda: self._reads.payloads(namespace, after, items))
-        return page, self._access.read_or_stop(lambda: self._reads.usage(namespace)).stored_bytes
+        page = self._log.read_or_stop(lambda: self._reads.payloads(namespace, after, items))
+        return page, self._log.read_or_stop(lambda: self._reads.usage(namespace)).stored_bytes
 
     async def get(
         self, namespace: str, payload_id: bytes, offset: int, length: int | None, read_from: ReadOptions
@@ -149,10 +149,10 @@ class PayloadService:
             yield Part(offset, b"")
 
     def _content(self, record: PayloadRecord, digest: bytes) -> bytes:
-        chunk = self._access.read_or_stop(lambda: self._reads.chunk(record.namespace, digest))
+        chunk = self._log.read_or_stop(lambda: self._reads.chunk(record.namespace, digest))
         if chunk is None:
             raise payload_not_found(record.namespace, record.id, {})
-        return self._access.read_or_stop(lambda: self._reads.content(chunk))
+        return self._log.read_or_stop(lambda: self._reads.content(chunk))
 
 
 def _overlapping(chunks: Sequence[ChunkRef], offset: int, end: int) -> Iterator[tuple[ChunkRef, int]]:

@@ -19,7 +19,7 @@ from typing import Final
 from tallystick.errors import NoLeader, Reason, Unavailable
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.replica import Replica
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.files import write_whole

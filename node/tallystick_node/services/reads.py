@@ -94,11 +94,11 @@ class _Page:
 class ReadService:
     """Use cases that read selected data. Callers await `ready` first, once for all reads of a group."""
 
-    def __init__(self, access: ReplicatedLog, reads: StateQueries) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: StateQueries) -> None:
+        self._log = log
         self._reads = reads
         self._visible = VisibleLogs(reads)
-        self.overviews = Overviews(access, reads)
+        self.overviews = Overviews(log, reads)
 
     async def ready(self, read_from: ReadOptions) -> None:
         """Wait until this node can serve reads with these options.
@@ -106,11 +106,11 @@ class ReadService:
         Raises:
             Unavailable, Undecided: this node cannot provide the requested consistency.
         """
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
 
     def is_head_quick(self, target: Target) -> bool:
         """Return whether reading an agent's newest state is fast."""
-        return self._access.read_or_stop(lambda: self._reads.is_head_quick(target))
+        return self._log.read_or_stop(lambda: self._reads.is_head_quick(target))
 
     async def states(self, target: Target, points: Iterable[At], selection: Selection) -> list[Selected]:
         """Return a page of the states at the first of these points. It ends before one that cannot be read.
@@ -151,7 +151,7 @@ class ReadService:
         narrow = self._visible.agents(rights, namespace, prefix)
         read = partial(self._reads.agent_names, namespace, prefix, after)
         granted = rights()
-        names = await visible_page(self._access, prefix, after, limits.PAGE_ITEMS, narrow, read)
+        names = await visible_page(self._log, prefix, after, limits.PAGE_ITEMS, narrow, read)
         with self._reads.replays.reader() as reader:
             page = _Page(reader)
             for number, name in enumerate(names.items):
@@ -177,7 +177,7 @@ class ReadService:
         if before:
             check_name("name", before)
         search = search._replace(limit=page_items("limit", search.limit))
-        return self._access.read_or_stop(lambda: self._reads.search_checkpoints(target, before, search))
+        return self._log.read_or_stop(lambda: self._reads.search_checkpoints(target, before, search))
 
     async def timeline(self, target: Target, span: Span) -> Timeline:
         """Return the summary of a range of a log. Other calls are served in between.
@@ -187,15 +187,15 @@ class ReadService:
         """
         check_target(target)
         span = span._replace(samples=page_items("samples", span.samples), limit=page_items("limit", span.limit))
-        log = self._access.read_or_stop(partial(self._reads.log, target))
-        timeline, work = self._access.read_or_stop(partial(self._reads.timelines.begin, log, span))
+        log = self._log.read_or_stop(partial(self._reads.log, target))
+        timeline, work = self._log.read_or_stop(partial(self._reads.timelines.begin, log, span))
 
         async def fill() -> Timeline:
             for _ in work:
                 await asyncio.sleep(0)
             return timeline
 
-        return await self._access.looked_up_in_time(fill)
+        return await self._log.looked_up_in_time(fill)
 
     async def _newest(self, reader: StateReader, target: Target, selection: Selection) -> Selected | None:
         """Return an agent's newest state, or None if it has none of the paths or was deleted meanwhile."""
@@ -208,11 +208,11 @@ class ReadService:
         return selected._replace(point=selected.point._replace(checkpoint=None))
 
     async def _select(self, reader: StateReader, target: Target, at: At, selection: Selection) -> Selected:
-        return await self._access.looked_up_in_time(lambda: self._look_up(reader, target, at, selection))
+        return await self._log.looked_up_in_time(lambda: self._look_up(reader, target, at, selection))
 
     async def _look_up(self, reader: StateReader, target: Target, at: At, selection: Selection) -> Selected:
         for _ in range(_ATTEMPTS):
-            log, position = self._reads.log(target), self._access.position
+            log, position = self._reads.log(target), self._log.position
             point = self._reads.point(log, at)
             version = self._reads.registry.version_at(target, point.seq)
             if not selection.path_count:

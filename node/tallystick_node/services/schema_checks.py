@@ -77,8 +77,8 @@ class SchemaViolation(Exception):
 class SchemaChecks:
     """Validates and proposes appends and transactions."""
 
-    def __init__(self, access: ReplicatedLog, reads: SchemaQueries, validators: Validators) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: SchemaQueries, validators: Validators) -> None:
+        self._log = log
         self._reads = reads
         self._validators = validators
         self._turns: dict[Target, tuple[asyncio.Lock, int]] = {}
@@ -160,7 +160,7 @@ class SchemaChecks:
                         raise found.refused from None
                     is_current = await self._catch_up(deadline)
                     continue
-                (outcome,) = await self._access.propose(checked, _remaining_s(deadline))
+                (outcome,) = await self._log.propose(checked, _remaining_s(deadline))
                 if not _is_unchecked(outcome):
                     return outcome
         raise _too_busy()
@@ -172,7 +172,7 @@ class SchemaChecks:
             before = len(done)
             encoded, not_valid = self._checked_run(run[before - first :])
             for command in batch_commands(encoded):
-                outcomes = await self._access.propose(command, _remaining_s(deadline))
+                outcomes = await self._log.propose(command, _remaining_s(deadline))
                 decided = [*_split_at_unchecked(outcomes)]
                 done += decided
                 if len(decided) < len(outcomes):
@@ -210,7 +210,7 @@ class SchemaChecks:
     ) -> Transact:
         """Return the transaction with what it was validated against. `keyed` is the command that has its key."""
         position = self._reads.position(command.parts[0].target.namespace)
-        if not position or self._access.read_or_stop(lambda: self._reads.is_retry(keyed)):
+        if not position or self._log.read_or_stop(lambda: self._reads.is_retry(keyed)):
             return replace(command, schemas=position)
         parts: list[Part] = []
         for at, (part, handed_in) in enumerate(zip(command.parts, messages, strict=True)):
@@ -255,7 +255,7 @@ class SchemaChecks:
 
     def _is_known(self, target: Target, key: str) -> bool:
         """Return whether a command with this key was committed before. If so, `core` returns its first result."""
-        return bool(key) and self._access.read_or_stop(lambda: self._reads.remembers(target, key))
+        return bool(key) and self._log.read_or_stop(lambda: self._reads.remembers(target, key))
 
     def _check_events(self, namespace: str, messages: Iterable[state_pb2.Mutation]) -> None:
         for at, message in enumerate(messages):
@@ -302,7 +302,7 @@ class SchemaChecks:
         metadata: dict[str, str],
         hint: str = "",
     ) -> None:
-        record = self._access.read_or_stop(lambda: self._reads.schema(namespace, subject, version))
+        record = self._log.read_or_stop(lambda: self._reads.schema(namespace, subject, version))
         problem = self._validators.problem(record.document, record.hash, value)
         if problem is not None:
             named = {"subject": str(subject), "version": str(version), "path": problem.path, "rule": problem.rule}
@@ -321,11 +321,11 @@ class SchemaChecks:
         if newest is None:
             yield None
             return
-        found = self._access.read_or_stop(lambda: self._reads.head(target))
+        found = self._log.read_or_stop(lambda: self._reads.head(target))
         if found is None:
             yield _State(LogRecord(0, target), EditableState.empty(), newest, None)
             return
-        present = self._access.read_or_stop(lambda: self._reads.state_version(found.log))
+        present = self._log.read_or_stop(lambda: self._reads.state_version(found.log))
         try:
             yield _State(found.log, found.document, newest, present)
         finally:
@@ -363,7 +363,7 @@ class SchemaChecks:
                 self._turns[target] = (lock, waiting - 1)
 
     async def _catch_up(self, deadline: float) -> bool:
-        await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, _remaining_s(deadline)))
+        await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, _remaining_s(deadline)))
         return True
 
 

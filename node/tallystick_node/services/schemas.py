@@ -62,13 +62,13 @@ class SchemaService:
 
     def __init__(
         self,
-        access: ReplicatedLog,
+        log: ReplicatedLog,
         reads: SchemaQueries,
         validators: Validators,
         clock_ms: Callable[[], int],
         version: Callable[[], int],
     ) -> None:
-        self._access = access
+        self._log = log
         self._reads = reads
         self._validators = validators
         self._clock_ms = clock_ms
@@ -96,7 +96,7 @@ class SchemaService:
         document = _compile_document(text)
         needs_version = 1 if has_simple_references(orjson.loads(document)) else _REFERENCES_VERSION
         for left in reversed(range(ATTEMPTS)):
-            await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+            await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
             if self._version() < needs_version:
                 raise Unavailable(
                     "a schema can have references other than # and #/$defs/NAME, $id, and anchors only once all nodes "
@@ -113,7 +113,7 @@ class SchemaService:
                 self._clock_ms(), namespace, subject, version or following, document, compatibility, actor
             )
             try:
-                return await self._access.decide(encode_command(command), timeout_s, SchemaResult)
+                return await self._log.decide(encode_command(command), timeout_s, SchemaResult)
             except Conflict:
                 if version or not left:
                     raise
@@ -142,10 +142,10 @@ class SchemaService:
         check_name("namespace", namespace)
         check_subject(subject)
         document = _compile_document(text) if text else b""
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         incompatible: list[Problem] = []
         if not document:
-            record = self._access.read_or_stop(lambda: self._reads.schema(namespace, subject, version))
+            record = self._log.read_or_stop(lambda: self._reads.schema(namespace, subject, version))
             document, found, is_registered = record.document, record.version, True
         else:
             newest = self._newest(namespace, subject)
@@ -168,8 +168,8 @@ class SchemaService:
         """
         check_name("namespace", namespace)
         check_subject(subject)
-        await self._access.ready(read_from)
-        return self._access.read_or_stop(lambda: self._reads.schema(namespace, subject, version))
+        await self._log.ready(read_from)
+        return self._log.read_or_stop(lambda: self._reads.schema(namespace, subject, version))
 
     async def schemas(
         self, namespace: str, subject: Subject | None, after: SchemaAfter | None, limit: int, read_from: ReadOptions
@@ -178,14 +178,14 @@ class SchemaService:
         check_name("namespace", namespace)
         if subject is not None:
             check_subject(subject)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.schemas(namespace, subject, after, items))
+        return self._log.read_or_stop(lambda: self._reads.schemas(namespace, subject, after, items))
 
     def _newest(self, namespace: str, subject: Subject) -> SchemaRecord | None:
-        if not self._access.read_or_stop(lambda: self._reads.newest_version(namespace, subject)):
+        if not self._log.read_or_stop(lambda: self._reads.newest_version(namespace, subject)):
             return None
-        return self._access.read_or_stop(lambda: self._reads.schema(namespace, subject, 0))
+        return self._log.read_or_stop(lambda: self._reads.schema(namespace, subject, 0))
 
 
 def _compile_document(text: bytes) -> bytes:

@@ -92,13 +92,13 @@ class StepService:
 
     def __init__(
         self,
-        access: ReplicatedLog,
+        log: ReplicatedLog,
         reads: StepQueries,
         checks: SchemaChecks,
         clock_ms: Callable[[], int],
         cluster: ClusterNumbers,
     ) -> None:
-        self._access = access
+        self._log = log
         self._reads = reads
         self._checks = checks
         self._clock_ms = clock_ms
@@ -133,7 +133,7 @@ class StepService:
         Raises:
             Refused: NotFound (a retry of a step that was never begun, or the branch), StaleOwner, Invalid.
         """
-        await self._access.wait_begun(write.timeout_s)
+        await self._log.wait_begun(write.timeout_s)
         mutation = step_begun_mutation(name, retry_of + 1, input_digest, cause, observed)
         command = BeginStep(
             self._clock_ms(),
@@ -194,7 +194,7 @@ class StepService:
         if end.operations and end.refused_change:
             raise Invalid("a change is either made or refused", metadata={"field": "refused_change"})
         await self._wait_may_change_state(write.timeout_s)
-        await catch_up_for_adds(self._access, lambda: self._cluster.version, end.operations, write.timeout_s)
+        await catch_up_for_adds(self._log, lambda: self._cluster.version, end.operations, write.timeout_s)
         check_adds(self._cluster.version, end.operations)
         mutation = completed_mutation(
             name,
@@ -225,7 +225,7 @@ class StepService:
     async def _wait_may_change_state(self, timeout_s: float) -> None:
         """Raise `Unavailable` if an older node is a member. This node may not have applied the newest version yet."""
         if not self.may_change_state:
-            await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+            await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
         if not self.may_change_state:
             raise Unavailable(
                 "a step can change the state only once all nodes are upgraded to this version", reason=Reason.BEHIND
@@ -278,8 +278,8 @@ class StepService:
         """
         check_target(target)
         check_name("name", name)
-        await self._access.ready(read_from)
-        return self._access.read_or_stop(lambda: self._reads.step(target, name))
+        await self._log.ready(read_from)
+        return self._log.read_or_stop(lambda: self._reads.step(target, name))
 
     async def steps(
         self, target: Target, after: str, limit: int, read_from: ReadOptions, *, with_ends: bool
@@ -288,18 +288,18 @@ class StepService:
         check_target(target)
         if after:
             check_name("after", after)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.steps(target, after, items, with_ends=with_ends))
+        return self._log.read_or_stop(lambda: self._reads.steps(target, after, items, with_ends=with_ends))
 
     async def results(self, target: Target, after: str, limit: int, read_from: ReadOptions) -> Page[StepReturnValue]:
         """Return a page of the results of a log's completed steps, by name. Raises as `step`."""
         check_target(target)
         if after:
             check_name("after", after)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.results(target, after, items))
+        return self._log.read_or_stop(lambda: self._reads.results(target, after, items))
 
     async def _decide(self, command: StepCommand, write: WriteOptions, expected: type[OutcomeT]) -> OutcomeT:
-        return await self._access.decide(encode_request(command, write.key), write.timeout_s, expected)
+        return await self._log.decide(encode_request(command, write.key), write.timeout_s, expected)

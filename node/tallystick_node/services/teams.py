@@ -86,13 +86,13 @@ class TeamService:
 
     def __init__(
         self,
-        access: ReplicatedLog,
+        log: ReplicatedLog,
         reads: StateQueries,
         checks: SchemaChecks,
         clock_ms: Callable[[], int],
         version: Callable[[], int],
     ) -> None:
-        self._access = access
+        self._log = log
         self._version = version
         self._checks = checks
         self._reads = reads
@@ -109,9 +109,9 @@ class TeamService:
             Unavailable: nothing was written.
             Undecided: the transaction may have been committed; retry with the same key.
         """
-        await self._access.wait_begun(timeout_s)
+        await self._log.wait_begun(timeout_s)
         operations = [each for part in parts for mutation in part.mutations for each in mutation.operations]
-        await catch_up_for_adds(self._access, self._version, operations, timeout_s)
+        await catch_up_for_adds(self._log, self._version, operations, timeout_s)
         check_adds(self._version(), operations)
         command = keyed_transaction(self._transaction(namespace, parts, actor), key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
@@ -129,7 +129,7 @@ class TeamService:
             Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
             Undecided: as `transact`.
         """
-        await self._access.wait_version(self._version, _DELETIONS_SINCE, "deleting several agents at once", timeout_s)
+        await self._log.wait_version(self._version, _DELETIONS_SINCE, "deleting several agents at once", timeout_s)
         transaction = self._transaction(command.namespace, parts, command.actor) if parts else None
         command = with_key(replace(command, time_unix_ms=self._clock_ms(), transaction=transaction), key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
@@ -154,7 +154,7 @@ class TeamService:
         """
         keyed = keyed_checkpoint(command, key)
         stamped = replace(keyed, time_unix_ms=self._clock_ms())
-        return await self._access.decide(encode_command(stamped), timeout_s, TeamCheckpointResult)
+        return await self._log.decide(encode_command(stamped), timeout_s, TeamCheckpointResult)
 
     async def delete(self, command: DeleteTeamCheckpoint, timeout_s: float) -> TeamCheckpointDeleteResult:
         """Delete a team checkpoint. The time of `command` is set here.
@@ -164,7 +164,7 @@ class TeamService:
             Unavailable, Undecided: as `transact`.
         """
         stamped = replace(command, time_unix_ms=self._clock_ms())
-        return await self._access.decide(encode_command(stamped), timeout_s, TeamCheckpointDeleteResult)
+        return await self._log.decide(encode_command(stamped), timeout_s, TeamCheckpointDeleteResult)
 
     async def get(self, namespace: str, name: str, read_from: ReadOptions) -> TeamCheckpointRecord:
         """Return a team checkpoint.
@@ -175,8 +175,8 @@ class TeamService:
         """
         check_name("namespace", namespace)
         check_name("name", name)
-        await self._access.ready(read_from)
-        record = self._access.read_or_stop(lambda: self._reads.teams.checkpoint(namespace, name))
+        await self._log.ready(read_from)
+        record = self._log.read_or_stop(lambda: self._reads.teams.checkpoint(namespace, name))
         if record is None:
             raise teams.not_found(namespace, name)
         return record
@@ -186,9 +186,9 @@ class TeamService:
     ) -> Page[TeamCheckpointRecord]:
         """Return a page of a namespace's team checkpoints, oldest first. Raises as `get`."""
         check_name("namespace", namespace)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.teams.checkpoints(namespace, after_position, items))
+        return self._log.read_or_stop(lambda: self._reads.teams.checkpoints(namespace, after_position, items))
 
     async def states(
         self, namespace: str, name: str, after: int, limit: int, read_from: ReadOptions, *, changed_only: bool
@@ -216,15 +216,15 @@ class TeamService:
 
     def _is_unchanged(self, target: Target, member: TeamMember) -> bool:
         try:
-            log = self._access.read_or_stop(lambda: self._reads.log(target))
+            log = self._log.read_or_stop(lambda: self._reads.log(target))
         except NotFound:
             return False
         return (log.seq, log.hash) == (member.seq, member.hash)
 
     async def _state(self, target: Target, member: TeamMember) -> MemberState:
         try:
-            head_seq = self._access.read_or_stop(lambda: self._reads.log(target)).seq
-            found = await self._access.looked_up_in_time(lambda: self._reads.state(target, AtSeq(member.seq)))
+            head_seq = self._log.read_or_stop(lambda: self._reads.log(target)).seq
+            found = await self._log.looked_up_in_time(lambda: self._reads.state(target, AtSeq(member.seq)))
         except NotFound:
             return MemberState(member, None, 0)
         return MemberState(member, found.state if found.hash == member.hash else None, head_seq)

@@ -21,7 +21,7 @@ from tallystick.worker.v1.worker_pb2 import Response
 from tallystick_node.consensus.sync_thread import SyncRunner
 from tallystick_node.contexts.documents.store import DocumentStore
 from tallystick_node.contexts.worker.supervisor import Supervisor
-from tallystick_node.host import Options
+from tallystick_node.host.interface import Options
 from tallystick_node.sim.channel import SimChannel
 from tallystick_node.sim.database import SimDatabase
 from tallystick_node.sim.disk import SimDisk, SimFiles

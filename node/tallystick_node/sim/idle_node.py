@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.types import LogRecord
-from tallystick_node.node import Node
+from tallystick_node.runtime.node import Node
 from tallystick_node.services.payload_collection import LOOK_EVERY_S
 from tallystick_node.services.retention.plan import Plan, is_bounded
 from tallystick_node.sim.host import QUICK_SYNC_S, SimHost, SimMachine

@@ -21,9 +21,9 @@ from tallystick_node.contexts.services.epoch_compaction import StaleSealTask
 from tallystick_node.contexts.services.reconciler import ContextReconciler
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.feed.feed import Feed
-from tallystick_node.member_data import MemberData
-from tallystick_node.node import Node
 from tallystick_node.peers.link import PeerLink
+from tallystick_node.runtime.member_data import MemberData
+from tallystick_node.runtime.node import Node
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.retention.task import RetentionTask

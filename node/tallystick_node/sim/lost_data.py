@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from tallystick import AlreadyExists, Client, TallystickError
-from tallystick_node.member_data import LOGS_NAME
 from tallystick_node.peers.identity import LogEnd
 from tallystick_node.peers.member_logs import MemberLogs
+from tallystick_node.runtime.member_data import LOGS_NAME
 from tallystick_node.sim.node import SimNode
 
 _RETRY_S: Final = 0.5

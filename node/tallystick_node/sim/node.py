@@ -11,9 +11,9 @@ from typing import Final
 from tallystick_node.config.values import Member, NodeConfig
 from tallystick_node.consensus.settings import Tuning
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME
-from tallystick_node.member_data import Replaced
-from tallystick_node.node import Node, Removed, open_node
 from tallystick_node.peers.identity import LogEnd
+from tallystick_node.runtime.member_data import Replaced
+from tallystick_node.runtime.node import Node, Removed, open_node
 from tallystick_node.sim.host import SimHost, SimMachine
 from tallystick_node.sim.loop import Process, SimLoop, State
 from tallystick_node.sim.network import Network

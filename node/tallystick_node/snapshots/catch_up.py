@@ -27,7 +27,7 @@ from typing import Final
 
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode
 from tallystick_node.services.applier import EntryApplier, Outcomes

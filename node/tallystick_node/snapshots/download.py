@@ -21,7 +21,7 @@ import grpc
 from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick._shield import shield
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE, PeerCredentials, open_channel
 from tallystick_node.peers.identity import LocalNode, to_metadata

@@ -22,10 +22,10 @@ from typing import Final
 
 from tallystick import _sqlcipher
 from tallystick._system import sync_file
+from tallystick_node.host.system import UNREADABLE, drop_cached
 from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
 from tallystick_node.storage.encryption.errors import KeysError
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError
-from tallystick_node.system import UNREADABLE, drop_cached
 
 _PROBE_BYTES: Final = 64 * 1024
 _READ_BYTES: Final = 1024 * 1024

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Protocol
 
 from tallystick._system import sync_data, sync_folder
+from tallystick_node.host.system import drop_cached
 from tallystick_node.storage.errors import DiskFullError
-from tallystick_node.system import drop_cached
 
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 

@@ -29,7 +29,7 @@ USER = 54321
 KEY_IN_MEMORY = f"""
 import os, pathlib
 from tallystick._system import memory_file
-from tallystick_node.system import harden_process
+from tallystick_node.host.system import harden_process
 harden_process()
 if os.geteuid() == 0:
     os.setuid({USER})

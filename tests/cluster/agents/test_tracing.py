@@ -27,7 +27,7 @@ from tallystick.testing.ports import FreeAddresses
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.encoding.traces import with_trace_id
-from tallystick_node.tracing import add_trace_id
+from tallystick_node.runtime.tracing import add_trace_id
 from tests.cluster.harness.cluster import Cluster
 
 

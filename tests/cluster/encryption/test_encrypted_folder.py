@@ -18,8 +18,8 @@ import pytest
 from tallystick import ops
 from tallystick_node.config.values import ConfigError
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.data_folder import open_data, prepare_encryption
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.data_folder import open_data, prepare_encryption
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.encryption import conversion
 from tallystick_node.storage.encryption.errors import KeyringMissingError, NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.node_keys import NodeKeys

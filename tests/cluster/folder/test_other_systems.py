@@ -73,7 +73,7 @@ assert 0 < system.process_cpu_s(os.getpid()) < time.process_time() + 1
 
 ORPHAN = """
 import os, time
-from tallystick_node.system import exit_with_parent
+from tallystick_node.host.system import exit_with_parent
 
 reading, writing = os.pipe()
 if os.fork() == 0:

@@ -19,8 +19,8 @@ from click.testing import CliRunner
 
 from tallystick_node.cli import main
 from tallystick_node.config.values import Member, NodeConfig, TLSConfig
-from tallystick_node.data_folder import PLAIN, open_data, prepare_encryption
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.data_folder import PLAIN, open_data, prepare_encryption
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
 from tallystick_node.storage.encryption.recovery_key import read_public_half
 from tallystick_node.storage.sqlite import SqliteConnection

@@ -10,8 +10,8 @@ import pytest
 
 from tallystick import Consistency, Invalid, NotFound, Reason, Unavailable, ops
 from tallystick.testing import SimCluster
-from tallystick_node import assembly
 from tallystick_node.api.reads import ReadServicer
+from tallystick_node.runtime import assembly
 from tests.simulated.harness.reads import (
     conversation,
     counted_calls,

@@ -7,7 +7,7 @@ from collections import Counter
 from tallystick import Mutation, RetentionPolicy, TallystickError, ops
 from tallystick._rpc.call_stream import _Method
 from tallystick.testing import SimCluster
-from tallystick_node import assembly
+from tallystick_node.runtime import assembly
 
 
 def run(scenario, *, nodes=1):

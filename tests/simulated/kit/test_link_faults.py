@@ -261,4 +261,4 @@ def test_a_failed_run_shows_the_seed_the_faults_and_the_logs(caplog):
     assert places == sorted(places)
     assert "has a new leader" in note.partition("--- node c")[2]
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
-    assert not logging.getLogger("tallystick_node.node").isEnabledFor(logging.INFO)
+    assert not logging.getLogger("tallystick_node.runtime.node").isEnabledFor(logging.INFO)

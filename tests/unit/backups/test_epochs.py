@@ -10,10 +10,11 @@ import pytest
 from tallystick_node.backups import file
 from tallystick_node.backups.file import write_backup
 from tallystick_node.backups.restore import RestoreId
-from tallystick_node.consensus.members import NEWEST_VERSION, Member, Members, decode_members
+from tallystick_node.consensus.members import Member, Members, decode_members
 from tallystick_node.core.leases import AcquireLease, ReleaseLease
 from tallystick_node.storage.errors import DatabaseDamagedError, WrongDataFolderError
 from tallystick_node.storage.state.database import Database
+from tallystick_node.versions import NEWEST_VERSION
 from tests.unit.backups.test_backups import INFO, restored
 from tests.unit.storage.state.helpers import apply_each, target
 

@@ -33,7 +33,7 @@ from tallystick_node.cli import main
 from tallystick_node.cli import status as status_command
 from tallystick_node.cli.mcp import _report_if_unreachable
 from tallystick_node.cli.status import view
-from tallystick_node.consensus.members import NEWEST_VERSION
+from tallystick_node.versions import NEWEST_VERSION
 from tests.unit.client.fake_nodes import DEADLINE_S, History, Node, abort
 
 if TYPE_CHECKING:

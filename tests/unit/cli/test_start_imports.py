@@ -26,7 +26,7 @@ def _loaded(code: str, names: str) -> set[str]:
 @pytest.mark.parametrize(
     ("code", "names"),
     [
-        ("import tallystick_node.cli.serve, tallystick_node.node", LATER),
+        ("import tallystick_node.cli.serve, tallystick_node.runtime.node", LATER),
         ("import tallystick_node.contexts.worker.__main__", f"{LATER} grpc click"),
         ("import tallystick_node.cli.status, tallystick_node.cli.agent", "pysyncobj pycrdt sqlite3 uvloop"),
         ("import tallystick_node.cli", f"{LATER} grpc asyncio pysyncobj pycrdt sqlite3 uvloop"),

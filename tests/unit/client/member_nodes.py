@@ -20,7 +20,7 @@ from tallystick_node.api.headers import Headers, NodePosition
 from tallystick_node.api.logs import StateServicer
 from tallystick_node.api.server import ClientServer
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 
 COMMIT_INDEX = 100
 

@@ -6,13 +6,14 @@ import random
 
 import pytest
 
-from tallystick_node.consensus.members import FIRST_GROUP, FIRST_VERSION, NEWEST_VERSION, Members, decode_members
+from tallystick_node.consensus.members import FIRST_GROUP, FIRST_VERSION, Members, decode_members
 from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.proposals import Applied
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.consensus.version_upgrade import Known, raised_members
 from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.versions import NEWEST_VERSION
 from tests.unit.consensus.helpers import FOLDER, TUNING, Group, Member, RecordingMachine, accepted, voters
 from tests.unit.consensus.test_members import ADD, PROMOTE, REMOVE, change, decide, learner
 

@@ -11,7 +11,7 @@ import pytest
 from tallystick.errors import Reason, Unavailable
 from tallystick_node.folder import sign_of_life
 from tallystick_node.folder.sign_of_life import SignOfLife
-from tallystick_node.system import boot_id
+from tallystick_node.host.system import boot_id
 
 
 @pytest.fixture(autouse=True)

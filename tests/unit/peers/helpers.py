@@ -18,14 +18,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from tallystick.peer.v1.peer_pb2 import AppendEntries, LogEntry, RaftMessage, VoteReply
-from tallystick_node.frame_server import FrameServer
+from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, PeerCredentials, read_peer_credentials
 from tallystick_node.peers.identity import LocalNode, certificate_name
 from tallystick_node.peers.incoming_tcp import FramesPort
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.servicer import PeerServicer
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.snapshots.source import SnapshotSource
 from tallystick_node.snapshots.upload import SnapshotServer
 

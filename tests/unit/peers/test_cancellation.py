@@ -14,9 +14,9 @@ from tallystick.peer.v1.peer_pb2 import CompareContextsRequest
 from tallystick_node.contexts.replication.anti_entropy import Comparer
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink, LinkDependencies
-from tallystick_node.host import Options
+from tallystick_node.host.interface import Options
 from tallystick_node.peers.link import PeerLink
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.snapshots.download import fetch_snapshot
 from tests.unit.contexts.replication.helpers import FakeDocuments
 from tests.unit.peers.helpers import DEADLINE_S, Recorder, local

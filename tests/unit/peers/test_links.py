@@ -10,7 +10,7 @@ import pytest
 from tallystick_node.peers.link import PeerLink
 from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.send_queue import SendQueue
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tests.unit.peers.helpers import (
     DEADLINE_S,
     Incoming,

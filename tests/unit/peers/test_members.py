@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.host import Options
+from tallystick_node.host.interface import Options
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import LocalNode, PeerIdentity, from_metadata, to_metadata
@@ -19,7 +19,7 @@ from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.member_logs import MemberLogs
 from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.streams import Incarnations
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tests.unit.peers.helpers import DEADLINE_S, Recorder, linked, local, numbered, serving, watched_log
 from tests.wait import until
 

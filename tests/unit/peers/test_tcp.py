@@ -14,7 +14,7 @@ import pytest
 
 from tallystick._rpc.frames import FrameConnection, open_frames
 from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus
-from tallystick_node import frame_server
+from tallystick_node.host import frame_server
 from tallystick_node.peers import outgoing_tcp
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import PeerCredentials
@@ -24,7 +24,7 @@ from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.link import PeerLink
 from tallystick_node.peers.outgoing_tcp import address_of
 from tallystick_node.peers.send_queue import SendQueue
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tests.unit.peers.helpers import (
     DEADLINE_S,
     Authority,

@@ -13,7 +13,7 @@ import grpc
 
 from tallystick.peer.v1.peer_pb2 import SnapshotEnd, SnapshotHead, SnapshotPart, SnapshotRequest
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE, SERVER_OPTIONS, PeerCredentials
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.snapshots.download import DownloadedSnapshot, Progress, SnapshotTimeouts, fetch_snapshot
 from tallystick_node.storage.encryption.data_keys import FileKey
 from tests.unit.peers.helpers import DEADLINE_S, local

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick_node.data_folder import _finish_install
+from tallystick_node.runtime.data_folder import _finish_install
 from tallystick_node.snapshots.catch_up import install_staged_copy
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 from tallystick_node.storage.files import RealFiles

@@ -27,7 +27,7 @@ from tallystick_node.contexts.interfaces import DocumentsSeams, LocalPresence
 from tallystick_node.contexts.replication.diffs import Diffs
 from tallystick_node.contexts.replication.limits import CONTEXT_FRAME_BYTES
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.grpc_setup import BACKOFF_MAX_S, CONTEXT_LINK_METHOD, PEER_SERVICE, Backoff
 from tallystick_node.peers.identity import LocalNode, to_metadata
 from tallystick_node.peers.limits import HANDSHAKE_S

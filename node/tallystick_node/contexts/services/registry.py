@@ -88,8 +88,8 @@ class ContextRegistry:
         clock_ms: Unix time in milliseconds, used only for timestamps.
     """
 
-    def __init__(self, access: ReplicatedLog, reads: ContextQueries, clock_ms: Callable[[], int]) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: ContextQueries, clock_ms: Callable[[], int]) -> None:
+        self._log = log
         self._reads = reads
         self._clock_ms = clock_ms
         self._listeners: list[ContextListener] = []
@@ -109,7 +109,7 @@ class ContextRegistry:
         _check_schema(schema)
         _check_base("seed", seed, limits.SEED_BYTES)
         command = CreateContext(self._clock_ms(), namespace, name, guid, schema, seed, actor)
-        done = await self._access.decide(encode_command(command), timeout_s, ContextResult)
+        done = await self._log.decide(encode_command(command), timeout_s, ContextResult)
         return done.record
 
     async def add_roots(self, record: ContextRecord, roots: bytes, *, actor: str, timeout_s: float) -> None:
@@ -124,7 +124,7 @@ class ContextRegistry:
         while (schema := schemas.with_roots(record.schema, new)) != record.schema:  # again if others added roots first
             _check_schema(schema)
             command = ExtendContextSchema(self._clock_ms(), record.guid, record.schema, schema, actor)
-            record = (await self._access.decide(encode_command(command), timeout_s, ContextResult)).record
+            record = (await self._log.decide(encode_command(command), timeout_s, ContextResult)).record
 
     async def delete(
         self, namespace: str, name: str, guid: bytes, *, actor: str, timeout_s: float
@@ -136,7 +136,7 @@ class ContextRegistry:
             Unavailable, Undecided: as `ReplicatedLog.decide`.
         """
         command = DeleteContext(self._clock_ms(), namespace, name, guid, actor)
-        return await self._access.decide(encode_command(command), timeout_s, ContextDeleteResult)
+        return await self._log.decide(encode_command(command), timeout_s, ContextDeleteResult)
 
     async def allocate_writers(self, namespace: str, count: int, *, actor: str, timeout_s: float) -> WriterIdsResult:
         """Allocate writer ids that were never used.
@@ -147,7 +147,7 @@ class ContextRegistry:
         """
         check_number("count", count, limits.WRITERS_BLOCK)
         command = AllocateWriters(self._clock_ms(), namespace, count, actor)
-        return await self._access.decide(encode_command(command), timeout_s, WriterIdsResult)
+        return await self._log.decide(encode_command(command), timeout_s, WriterIdsResult)
 
     async def seal(self, guid: bytes, epoch: int, *, actor: str, timeout_s: float) -> ContextRecord:
         """Make an epoch read-only, except for edits that nodes get from peers. `record.seal` identifies this change.
@@ -157,7 +157,7 @@ class ContextRegistry:
             Unavailable, Undecided: as `ReplicatedLog.decide`; a retry is safe.
         """
         command = SealContext(self._clock_ms(), guid, epoch, actor)
-        done = await self._access.decide(encode_command(command), timeout_s, ContextResult)
+        done = await self._log.decide(encode_command(command), timeout_s, ContextResult)
         return done.record
 
     async def start_epoch(
@@ -175,7 +175,7 @@ class ContextRegistry:
         """
         _check_base("base", base, limits.BASE_BYTES)
         command = StartEpoch(self._clock_ms(), guid, epoch, seal, base, actor)
-        done = await self._access.decide(encode_command(command), timeout_s, ContextResult)
+        done = await self._log.decide(encode_command(command), timeout_s, ContextResult)
         return done.record
 
     async def save_version(
@@ -199,7 +199,7 @@ class ContextRegistry:
             version.checkpoint,
             actor,
         )
-        done = await self._access.decide(encode_command(command), timeout_s, VersionResult)
+        done = await self._log.decide(encode_command(command), timeout_s, VersionResult)
         return done.version
 
     # Reads with a consistency level.
@@ -212,7 +212,7 @@ class ContextRegistry:
             Unavailable, Undecided: this node cannot answer with the requested consistency.
         """
         check_context_name(namespace, name)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         return self.info(namespace, name)
 
     async def contexts(
@@ -222,9 +222,9 @@ class ContextRegistry:
         check_name("namespace", namespace)
         if prefix:
             check_name("prefix", prefix)
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         narrow, read = visible.contexts(rights, namespace), partial(self._reads.contexts, namespace, prefix, after)
-        return await visible_page(self._access, prefix, after, limit, narrow, read, lambda record: len(record.schema))
+        return await visible_page(self._log, prefix, after, limit, narrow, read, lambda record: len(record.schema))
 
     async def versions(
         self, namespace: str, name: str, after: str, limit: int, read_from: ReadOptions
@@ -232,7 +232,7 @@ class ContextRegistry:
         """Return a page of the versions of a document, sorted by name. Raises as `describe`."""
         record = await self.describe(namespace, name, read_from)
         items = page_items("limit", limit)
-        return self._access.read_or_stop(lambda: self._reads.versions(record.guid, after, items))
+        return self._log.read_or_stop(lambda: self._reads.versions(record.guid, after, items))
 
     async def is_outdated(self, refusal: Invalid, record: ContextRecord, timeout_s: float) -> bool:
         """Return whether an edit was refused for an undeclared root, and a majority has a newer schema than `record`.
@@ -252,7 +252,7 @@ class ContextRegistry:
         """
         owner = self.known_owner(writer)
         if owner is None:
-            await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+            await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
             owner = self.known_owner(writer)
         return owner
 
@@ -264,26 +264,26 @@ class ContextRegistry:
         Raises:
             NotFound: no context has the name.
         """
-        record = self._access.read_or_stop(lambda: self._reads.named(namespace, name))
+        record = self._log.read_or_stop(lambda: self._reads.named(namespace, name))
         if record is None:
             raise not_found(namespace, name)
         return record
 
     def info_by_guid(self, guid: bytes) -> ContextRecord | None:
         """Return the record of a document, or None if it does not exist yet or was deleted."""
-        return self._access.read_or_stop(lambda: self._reads.context(guid))
+        return self._log.read_or_stop(lambda: self._reads.context(guid))
 
     def was_deleted(self, guid: bytes) -> bool:
         """Whether the document was deleted."""
-        return self._access.read_or_stop(lambda: self._reads.was_deleted(guid))
+        return self._log.read_or_stop(lambda: self._reads.was_deleted(guid))
 
     def base(self, guid: bytes) -> bytes:
         """Return the content at the start of the current epoch, an update of writer 1; empty if there is none."""
-        return self._access.read_or_stop(lambda: self._reads.base(guid)) or b""
+        return self._log.read_or_stop(lambda: self._reads.base(guid)) or b""
 
     def base_of(self, guid: bytes, epoch: int) -> bytes | None:
         """Return the content at the start of an epoch, or None if the epoch is not current or the document is gone."""
-        return self._access.read_or_stop(lambda: self._reads.base_of(guid, epoch))
+        return self._log.read_or_stop(lambda: self._reads.base_of(guid, epoch))
 
     def known_owner(self, writer: int) -> Owner | None:
         """Return the owner of a writer id, or None if unknown."""
@@ -291,7 +291,7 @@ class ContextRegistry:
         if owner is not None:
             self._owners.move_to_end(writer)
             return owner
-        owner = self._access.read_or_stop(lambda: self._reads.owner(writer))
+        owner = self._log.read_or_stop(lambda: self._reads.owner(writer))
         if owner is not None:
             self._owners[writer] = owner
             if len(self._owners) > OWNERS_KEPT:
@@ -300,7 +300,7 @@ class ContextRegistry:
 
     def all_documents(self, after_guid: bytes = b"") -> Page[ContextRecord]:
         """Return a page of all documents, sorted by guid."""
-        return self._access.read_or_stop(lambda: self._reads.documents(after_guid, DOCUMENTS_PAGE))
+        return self._log.read_or_stop(lambda: self._reads.documents(after_guid, DOCUMENTS_PAGE))
 
     def version(self, record: ContextRecord, name: str) -> tuple[VersionRecord, bytes]:
         """Return the record and the compressed content of a version.
@@ -308,14 +308,14 @@ class ContextRegistry:
         Raises:
             NotFound: `VERSION_NOT_FOUND`.
         """
-        found = self._access.read_or_stop(lambda: self._reads.version(record.guid, name))
+        found = self._log.read_or_stop(lambda: self._reads.version(record.guid, name))
         if found is None:
             raise NotFound(
                 f"context {record.name!r} has no version {name!r}",
                 reason=Reason.VERSION_NOT_FOUND,
                 metadata={"context": record.name, "version": name},
             )
-        return found, self._access.read_or_stop(lambda: self._reads.version_content(found))
+        return found, self._log.read_or_stop(lambda: self._reads.version_content(found))
 
     # Notifications.
 

@@ -29,11 +29,11 @@ from tallystick.worker.v1.worker_pb2 import Done, Request, Response
 from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode
 from tallystick_node.contexts.worker.keys import read_keys
 from tallystick_node.contexts.worker.limits import BATCH_BYTES, BATCH_REQUESTS, STACK_BYTES
+from tallystick_node.host.system import ParentExitedError, exit_with_parent, harden_process, raise_oom_score
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.database_keys import encrypted_databases
 from tallystick_node.storage.encryption.errors import KeysError
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, UnknownFormatError
-from tallystick_node.system import ParentExitedError, exit_with_parent, harden_process, raise_oom_score
 
 _READ_BYTES: Final = 256 * 1024
 _WRITE_BYTES: Final = 256 * 1024

@@ -31,10 +31,10 @@ from tallystick_node.contexts.worker.main import DISK_FAILED, READY_ID
 from tallystick_node.contexts.worker.request_queue import RequestQueue
 from tallystick_node.contexts.worker.update_quarantine import UpdateQuarantine
 from tallystick_node.contexts.worker.worker_process import MakeRunning, WorkerProcess, WorkerSubprocess
+from tallystick_node.host.system import is_hardened
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.errors import KeyringMissingError
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
-from tallystick_node.system import is_hardened
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from tallystick.worker.v1.worker_pb2 import Response
 from tallystick_node.contexts.worker.frames import Frames, FrameTooLargeError, encode
 from tallystick_node.contexts.worker.limits import ANSWERS_PER_TURN, ANSWERS_PER_TURN_BYTES, STDERR_END_BYTES
 from tallystick_node.contexts.worker.request_queue import UnexpectedResponseError
-from tallystick_node.system import process_cpu_s
+from tallystick_node.host.system import process_cpu_s
 
 _END_S: Final = 2.0
 

@@ -46,9 +46,9 @@ class RetentionDryRun:
     """
 
     def __init__(
-        self, access: ReplicatedLog, looks: LogReader, clock: Callable[[], float], unix_ms: Callable[[], int | None]
+        self, log: ReplicatedLog, looks: LogReader, clock: Callable[[], float], unix_ms: Callable[[], int | None]
     ) -> None:
-        self._access = access
+        self._log = log
         self._log_reader = looks
         self._clock = clock
         self._unix_ms = unix_ms
@@ -77,7 +77,7 @@ class RetentionDryRun:
             check_name("prefix", prefix)
         items = page_items("limit", limit)
         ends_s = self._clock() + read_from.timeout_s * PLAN_SHARE
-        await self._access.ready(read_from)
+        await self._log.ready(read_from)
         chosen = policy if policy is not None else self._log_reader.policy(namespace)
         if not is_bounded(chosen):
             return PlanPage(chosen, [], None, more=False)

@@ -37,22 +37,22 @@ _PAGE: Final = 200
 class LogReader:
     """Reads what retention needs to know about logs."""
 
-    def __init__(self, access: ReplicatedLog, reads: StateQueries) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: StateQueries) -> None:
+        self._log = log
         self._reads = reads
 
     def policies(self) -> Sequence[RetentionRecord]:
         """Return the policies of all namespaces."""
-        return self._access.read_or_stop(self._reads.retention.policies)
+        return self._log.read_or_stop(self._reads.retention.policies)
 
     def policy(self, namespace: str) -> RetentionPolicy:
         """Return the policy of a namespace, or one without limits if none was set."""
-        record = self._access.read_or_stop(lambda: self._reads.retention.policy(namespace))
+        record = self._log.read_or_stop(lambda: self._reads.retention.policy(namespace))
         return record.policy if record is not None else RetentionPolicy()
 
     def logs(self, namespace: str, prefix: str, after: Target | None, limit: int) -> Page[LogRecord]:
         """Return a page of a namespace's logs, by agent and branch."""
-        return self._access.read_or_stop(lambda: self._reads.log_lists.logs(namespace, prefix, after, limit))
+        return self._log.read_or_stop(lambda: self._reads.log_lists.logs(namespace, prefix, after, limit))
 
     def bounds(self, target: Target) -> tuple[LogRecord, int]:
         """Return the record of a log, and the seq after which it has mutations of its own.
@@ -60,17 +60,17 @@ class LogReader:
         Raises:
             NotFound: it does not exist.
         """
-        log = self._access.read_or_stop(lambda: self._reads.log(target))
-        anchor = self._access.read_or_stop(lambda: self._reads.retention.anchor(log))
+        log = self._log.read_or_stop(lambda: self._reads.log(target))
+        anchor = self._log.read_or_stop(lambda: self._reads.retention.anchor(log))
         return log, anchor.point.seq if anchor is not None else log.fork_seq
 
     def oldest_seq(self, log: LogRecord) -> int:
         """Return the seq from which on a log is complete, with what it shares with its ancestors."""
-        return self._access.read_or_stop(lambda: self._reads.retention.oldest_seq(log))
+        return self._log.read_or_stop(lambda: self._reads.retention.oldest_seq(log))
 
     def holds(self, target: Target) -> list[Hold]:
         """Return what blocks the removal of a log's mutations, lowest seq first."""
-        return self._access.read_or_stop(lambda: self._reads.retention.holds(target))
+        return self._log.read_or_stop(lambda: self._reads.retention.holds(target))
 
     async def plan_log(self, log: LogRecord, policy: RetentionPolicy, now_ms: int | None) -> Plan:
         """Return which mutations of a log to remove. `now_ms` is the time for ages; None removes nothing by age."""
@@ -92,7 +92,7 @@ class LogReader:
 
     def checkpoints(self, log: LogRecord, upto_seq: int) -> int:
         """Return how many checkpoints would be removed with the mutations up to a seq."""
-        return self._access.read_or_stop(lambda: self._reads.log_lists.count_removable_checkpoints(log, upto_seq))
+        return self._log.read_or_stop(lambda: self._reads.log_lists.count_removable_checkpoints(log, upto_seq))
 
     def hash_at(self, target: Target, seq: int) -> bytes:
         """Return the hash of a mutation.
@@ -100,7 +100,7 @@ class LogReader:
         Raises:
             Refused: it was removed.
         """
-        page = self._access.read_or_stop(lambda: self._reads.mutations(target, seq - 1, 1))
+        page = self._log.read_or_stop(lambda: self._reads.mutations(target, seq - 1, 1))
         return _check_first_seq(page.items, seq)[0].hash
 
     async def part(self, target: Target, anchor_seq: int, upto_seq: int) -> ArchivePart:
@@ -109,7 +109,7 @@ class LogReader:
         Raises:
             Refused: the mutations were removed.
         """
-        base = await self._access.looked_up_in_time(lambda: self._reads.state(target, AtSeq(anchor_seq)))
+        base = await self._log.looked_up_in_time(lambda: self._reads.state(target, AtSeq(anchor_seq)))
         upto_seq = min(upto_seq, anchor_seq + PART_MUTATIONS)
         mutations: list[MutationEvent] = []
         size_bytes, at = 0, anchor_seq
@@ -123,14 +123,14 @@ class LogReader:
         return ArchivePart(target, anchor_seq, base.hash, base.state, mutations, taken)
 
     def _mutations(self, target: Target, after_seq: int, limit: int) -> list[MutationEvent]:
-        page = self._access.read_or_stop(lambda: self._reads.mutations(target, after_seq, limit))
+        page = self._log.read_or_stop(lambda: self._reads.mutations(target, after_seq, limit))
         return _check_first_seq(page.items, after_seq + 1)
 
     async def _read_checkpoints(self, target: Target, from_seq: int, upto_seq: int) -> list[CheckpointEvent]:
         found: list[CheckpointEvent] = []
         after = 0
         while True:
-            page = self._access.read_or_stop(lambda: self._reads.checkpoints(target, after, _PAGE))  # noqa: B023
+            page = self._log.read_or_stop(lambda: self._reads.checkpoints(target, after, _PAGE))  # noqa: B023
             found += [taken for taken in page.items if from_seq <= taken.seq <= upto_seq]
             if not page.more or page.items[-1].seq > upto_seq:
                 return found
@@ -138,7 +138,7 @@ class LogReader:
             await asyncio.sleep(0)
 
     async def _read_facts(self, log: LogRecord, policy: RetentionPolicy, now_ms: int | None) -> LogFacts:
-        anchor = self._access.read_or_stop(lambda: self._reads.retention.anchor(log))
+        anchor = self._log.read_or_stop(lambda: self._reads.retention.anchor(log))
         anchor_seq = anchor.point.seq if anchor is not None else log.fork_seq
         kept_bytes = log.log_bytes - (anchor.size_bytes if anchor is not None else 0)
         excess_bytes = kept_bytes - policy.max_log_bytes if policy.max_log_bytes else 0
@@ -152,7 +152,7 @@ class LogReader:
 
     def _old_seq(self, target: Target, before_unix_ms: int) -> int:
         try:
-            return self._access.read_or_stop(lambda: self._reads.seq_at(target, AtTime(max(0, before_unix_ms))))
+            return self._log.read_or_stop(lambda: self._reads.seq_at(target, AtTime(max(0, before_unix_ms))))
         except Compacted:
             return 0
         except NotFound as error:
@@ -174,7 +174,7 @@ class LogReader:
         return at
 
     def _sizes(self, log: LogRecord, after_seq: int, limit: int) -> list[int]:
-        return self._access.read_or_stop(lambda: self._reads.log_lists.sizes(log, after_seq, limit))
+        return self._log.read_or_stop(lambda: self._reads.log_lists.sizes(log, after_seq, limit))
 
 
 def _check_first_seq(mutations: list[MutationEvent], first_seq: int) -> list[MutationEvent]:

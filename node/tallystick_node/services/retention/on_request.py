@@ -59,13 +59,13 @@ class RequestedCompaction:
 
     def __init__(
         self,
-        access: ReplicatedLog,
+        log: ReplicatedLog,
         logs: LogReader,
         retention: RetentionService,
         archiving: ArchiveWriter,
         task: RetentionTask,
     ) -> None:
-        self._access = access
+        self._log = log
         self._logs = logs
         self._retention = retention
         self._archiving = archiving
@@ -81,7 +81,7 @@ class RequestedCompaction:
         """
         check_target(request.target)
         await self._retention.wait_may_remove("compacting a log", timeout_s)
-        await self._access.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
+        await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
         archive = self._logs.policy(request.target.namespace).archive
         if archive:
             return await self._task.alone(partial(self._compact, request, archive, DECIDE_TIMEOUT_S))
@@ -104,7 +104,7 @@ class RequestedCompaction:
         held = tuple([hold for hold in self._logs.holds(target) if hold.seq < before and done.anchor_seq < before])
         more = done.anchor_seq < min([before, *(hold.seq for hold in held)])
         return CompactedPart(
-            position=max(done.position, self._access.position),
+            position=max(done.position, self._log.position),
             oldest_seq=self._logs.oldest_seq(self._logs.bounds(target)[0]),
             mutations=done.mutations,
             size_bytes=done.size_bytes,

@@ -43,9 +43,9 @@ class RetentionService:
     """
 
     def __init__(
-        self, access: ReplicatedLog, reads: RetentionQueries, clock_ms: Callable[[], int], version: Callable[[], int]
+        self, log: ReplicatedLog, reads: RetentionQueries, clock_ms: Callable[[], int], version: Callable[[], int]
     ) -> None:
-        self._access = access
+        self._log = log
         self._reads = reads
         self._clock_ms = clock_ms
         self._version = version
@@ -60,7 +60,7 @@ class RetentionService:
             Unavailable, Undecided: as `LogService.append`; retrying is safe.
         """
         command = SetRetention(self._clock_ms(), namespace, policy, actor)
-        return await self._access.decide(encode_command(command), timeout_s, RetentionResult)
+        return await self._log.decide(encode_command(command), timeout_s, RetentionResult)
 
     async def policy(self, namespace: str, read_from: ReadOptions) -> RetentionRecord | None:
         """Return the retention policy of a namespace, or None if it was never set.
@@ -70,8 +70,8 @@ class RetentionService:
             Unavailable, Undecided: this node cannot provide the requested consistency.
         """
         check_name("namespace", namespace)
-        await self._access.ready(read_from)
-        return self._access.read_or_stop(lambda: self._reads.policy(namespace))
+        await self._log.ready(read_from)
+        return self._log.read_or_stop(lambda: self._reads.policy(namespace))
 
     async def pin(self, target: Target, name: str, *, is_pinned: bool, actor: str, timeout_s: float) -> PinResult:
         """Pin a checkpoint, so that it stays when retention removes the mutations around it, or unpin it.
@@ -81,7 +81,7 @@ class RetentionService:
             Unavailable, Undecided: as `LogService.append`; retrying is safe.
         """
         command = PinCheckpoint(self._clock_ms(), target, name, is_pinned, actor)
-        return await self._access.decide(encode_command(command), timeout_s, PinResult)
+        return await self._log.decide(encode_command(command), timeout_s, PinResult)
 
     async def compact(
         self, target: Target, below_seq: int, hash_: bytes, *, actor: str, timeout_s: float
@@ -98,11 +98,11 @@ class RetentionService:
         command = CompactLog(
             self._clock_ms(), target, below_seq, hash_, actor, removes_ended_runs=self._version() >= _ENDED_RUNS_SINCE
         )
-        return await self._access.decide(encode_command(command), timeout_s, CompactResult)
+        return await self._log.decide(encode_command(command), timeout_s, CompactResult)
 
     async def wait_may_remove(self, what: str, timeout_s: float) -> None:
         """Raise `Unavailable` (`BEHIND`) unless every member can delete checkpoints and compact a log completely."""
-        await self._access.wait_version(self._version, _REMOVAL_ON_REQUEST_SINCE, what, timeout_s)
+        await self._log.wait_version(self._version, _REMOVAL_ON_REQUEST_SINCE, what, timeout_s)
 
     async def compact_completely(
         self, target: Target, last_seq: int, hash_: bytes, *, archive: str, actor: str, timeout_s: float
@@ -121,7 +121,7 @@ class RetentionService:
             is_complete=True,
             archive=archive,
         )
-        return await self._access.decide(encode_command(command), timeout_s, CompactResult)
+        return await self._log.decide(encode_command(command), timeout_s, CompactResult)
 
     async def delete_checkpoints(
         self, command: DeleteCheckpoints, key: str, timeout_s: float
@@ -135,12 +135,12 @@ class RetentionService:
         """
         await self.wait_may_remove("deleting checkpoints", timeout_s)
         command = replace(command, time_unix_ms=self._clock_ms(), names=tuple(sorted(set(command.names))))
-        return await self._access.decide(encode_command(with_key(command, key)), timeout_s, CheckpointsDeleteResult)
+        return await self._log.decide(encode_command(with_key(command, key)), timeout_s, CheckpointsDeleteResult)
 
     def anchor(self, log: LogRecord) -> Anchor | None:
         """Return the newest removed mutation of a log as this node has applied it, or None if nothing was removed."""
-        return self._access.read_or_stop(lambda: self._reads.anchor(log))
+        return self._log.read_or_stop(lambda: self._reads.anchor(log))
 
     def pinned_positions(self, taken: Sequence[CheckpointEvent]) -> frozenset[int]:
         """Return the positions of those checkpoints that are pinned, as this node has applied it."""
-        return self._access.read_or_stop(lambda: self._reads.pinned(taken))
+        return self._log.read_or_stop(lambda: self._reads.pinned(taken))

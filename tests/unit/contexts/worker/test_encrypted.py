@@ -18,7 +18,7 @@ from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.limits import FIRST_WRITER
 from tallystick_node.contexts.worker.supervisor import COMMAND
 from tallystick_node.contexts.worker.update_quarantine import UpdateQuarantine
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.encryption.encrypted_file import decrypt

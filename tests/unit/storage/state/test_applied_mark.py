@@ -11,9 +11,9 @@ import pytest
 
 from tallystick_node.config.values import Member, NodeConfig
 from tallystick_node.consensus.entries import encode_commands
-from tallystick_node.data_folder import open_data
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.data_folder import open_data
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import bind_folder
 from tallystick_node.storage.journal.journal import Journal

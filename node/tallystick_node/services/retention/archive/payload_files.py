@@ -29,8 +29,8 @@ FILE_BYTES: Final = 8 * 1024 * 1024
 class PayloadFiles:
     """Reads payloads for archives."""
 
-    def __init__(self, access: ReplicatedLog, reads: PayloadQueries) -> None:
-        self._access = access
+    def __init__(self, log: ReplicatedLog, reads: PayloadQueries) -> None:
+        self._log = log
         self._reads = reads
 
     async def list_ids(self, part: ArchivePart) -> list[bytes]:
@@ -42,14 +42,14 @@ class PayloadFiles:
 
         A payload with references is never deleted. A state may also contain ids of payloads without references.
         """
-        record = self._access.read_or_stop(lambda: self._reads.payload(namespace, payload_id))
+        record = self._log.read_or_stop(lambda: self._reads.payload(namespace, payload_id))
         if record is None:
             log.info(
                 "a payload was deleted before it could be archived",
                 extra={"event": "payload_not_archived", "payload": payload_id.hex()},
             )
             return
-        manifest = self._access.read_or_stop(lambda: self._reads.manifest(record))
+        manifest = self._log.read_or_stop(lambda: self._reads.manifest(record))
         numbers = itertools.count()
         gathered: list[bytes] = []
         size_bytes = 0
@@ -68,8 +68,8 @@ class PayloadFiles:
         yield manifest_name(namespace, payload_id), manifest
 
     def _content(self, record: PayloadRecord, digest: bytes) -> bytes | None:
-        chunk = self._access.read_or_stop(lambda: self._reads.chunk(record.namespace, digest))
-        return self._access.read_or_stop(lambda: self._reads.content(chunk)) if chunk is not None else None
+        chunk = self._log.read_or_stop(lambda: self._reads.chunk(record.namespace, digest))
+        return self._log.read_or_stop(lambda: self._reads.content(chunk)) if chunk is not None else None
 
 
 def _find_ids(part: ArchivePart) -> list[bytes]:

@@ -17,13 +17,13 @@ from tallystick_node.consensus.sync_thread import SyncThread
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.contexts.worker.worker_process import WorkerSubprocess
-from tallystick_node.host import Options
+from tallystick_node.host.interface import Options
+from tallystick_node.host.system import UPTIME_COUNTS_SLEEP, uptime_s
 from tallystick_node.storage import limits
 from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import open_identity
 from tallystick_node.storage.state.database import Database
-from tallystick_node.system import UPTIME_COUNTS_SLEEP, uptime_s
 
 if TYPE_CHECKING:
     from tallystick_node.consensus.sync_thread import SyncRunner

@@ -21,7 +21,7 @@ from tallystick_node.config.key_settings import tls_needed
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import FIRST_VERSION, Members, decode_members
 from tallystick_node.contexts.documents.open_database import move_damaged_database
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.services.applier import apply_journal
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.conversion import encrypt_folder, is_converted

@@ -15,17 +15,17 @@ from typing import Final
 
 from tallystick.v1.maintenance_pb2 import CompactFilesResponse
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.data_folder import PLAIN, prepare_encryption, root_cause
-from tallystick_node.file_compaction import compact_between_runs
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
+from tallystick_node.host.ports import wait_for_port
+from tallystick_node.host.system import raise_open_files_limit
 from tallystick_node.joining.empty_node import StoppedWaitingError
-from tallystick_node.member_data import Replaced
-from tallystick_node.node import Node, open_node
-from tallystick_node.ports import wait_for_port
-from tallystick_node.real_host import RealHost
+from tallystick_node.runtime.data_folder import PLAIN, prepare_encryption, root_cause
+from tallystick_node.runtime.file_compaction import compact_between_runs
+from tallystick_node.runtime.member_data import Replaced
+from tallystick_node.runtime.node import Node, open_node
+from tallystick_node.runtime.real_host import RealHost
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.encryption.node_keys import MasterKeys, NodeKeys
-from tallystick_node.system import raise_open_files_limit
 
 log = logging.getLogger(__name__)
 

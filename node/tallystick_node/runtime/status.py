@@ -17,7 +17,7 @@ from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica import Replica, ReplicaStatus
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.feed.feed import Feed
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.retention.task import RetentionTask, RetentionTotals
 from tallystick_node.storage.journal.journal import Journal

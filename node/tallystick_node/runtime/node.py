@@ -19,14 +19,12 @@ from tallystick.errors import NoLeader
 from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.api.call_frames import FramesAddress, server_context
 from tallystick_node.api.server import ServerTLS
-from tallystick_node.assembly import NodeParts
 from tallystick_node.config.parsers import split_address
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica_digests import ReplicaDivergedError
 from tallystick_node.consensus.settings import Tuning
-from tallystick_node.data_folder import PLAIN, DataFolder, Encryption, open_data, root_cause
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.joining.calls import serve_join
 from tallystick_node.joining.empty_node import EmptyNode, Start
 from tallystick_node.peers.counters import Refusal
@@ -34,6 +32,8 @@ from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, listen
 from tallystick_node.peers.identity import LogEnd
 from tallystick_node.peers.node_tls import NodeTLS
 from tallystick_node.peers.refusals import OtherMethods
+from tallystick_node.runtime.assembly import NodeParts
+from tallystick_node.runtime.data_folder import PLAIN, DataFolder, Encryption, open_data, root_cause
 from tallystick_node.storage.errors import DiskFailedError, DiskFullError, StorageError
 from tallystick_node.storage.quarantine import check_not_quarantined, quarantine
 

@@ -44,13 +44,11 @@ from tallystick_node.contexts.runtime import DOCUMENTS_NAME, ClusterView, Contex
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.state_machine import Event
-from tallystick_node.data_folder import DataFolder
 from tallystick_node.feed.feed import Feed
-from tallystick_node.frame_server import FrameServer
-from tallystick_node.host import Host
+from tallystick_node.host.frame_server import FrameServer
+from tallystick_node.host.interface import Host
 from tallystick_node.joining.empty_node import Start
 from tallystick_node.joining.running_node import AutoJoin
-from tallystick_node.member_data import MemberData
 from tallystick_node.peers.certificates import Certificates
 from tallystick_node.peers.directory import PeerDirectory
 from tallystick_node.peers.grpc_setup import configured_credentials
@@ -60,6 +58,9 @@ from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.plain_members import PlainMembers
 from tallystick_node.peers.servicer import PeerServicer
+from tallystick_node.runtime.data_folder import DataFolder
+from tallystick_node.runtime.member_data import MemberData
+from tallystick_node.runtime.status import NodeStatus
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.access import AccessService, report_missing_tls
 from tallystick_node.services.applier import EntryApplier, Outcomes
@@ -91,7 +92,6 @@ from tallystick_node.services.teams import TeamService
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
-from tallystick_node.status import NodeStatus
 from tallystick_node.storage.errors import StorageError
 from tallystick_node.web.sync_times import TimedSyncs
 
@@ -458,7 +458,7 @@ def _tracing(config: NodeConfig) -> tuple[type[ReplicatedLog], Sequence[ServerIn
     """Return the class of the log and the interceptors of calls: with spans only if the node exports them."""
     if config.otlp_endpoint is None:
         return ReplicatedLog, ()
-    from tallystick_node.tracing import CallSpans, TracedLog
+    from tallystick_node.runtime.tracing import CallSpans, TracedLog
 
     return TracedLog, (CallSpans(),)
 

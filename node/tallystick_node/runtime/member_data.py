@@ -16,7 +16,7 @@ from typing import Final
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.members import Members, from_proto
 from tallystick_node.consensus.replica import Replica
-from tallystick_node.host import Host
+from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import LocalNode
 from tallystick_node.peers.links import PeerLinks
