@@ -10,7 +10,7 @@ from tallystick.errors import Invalid
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.json_values import Tokens, check_pointer, parse_json
-from tallystick_node.core.payload_types import find_payload_ids
+from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.encoding.mutations import decode_mutation, validate_mutation
 
 VALUES = [

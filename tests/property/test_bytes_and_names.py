@@ -17,7 +17,7 @@ from tallystick.history.diff import same
 from tallystick.runs.values import argument_json
 from tallystick_node.cli.json_input import read_json
 from tallystick_node.cli.output import indented_json
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_name
 
 MARKS = st.sampled_from(["\ufdd0", "\ufdd0bytes:", "\ufdd0base64:", "\ufdd0text:", ""])
 TEXTS = st.tuples(MARKS, MARKS, st.text(max_size=5) | st.just("aGk=")).map("".join)

@@ -20,7 +20,7 @@ from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core.branches import BranchDeletedEvent, DeleteBranch, Fork, ForkedEvent
 from tallystick_node.core.limits import COMPARED_OBSERVATIONS
 from tallystick_node.core.logs import Append, DeleteAgent, DeletedEvent, MutationEvent
-from tallystick_node.core.retention_types import CompactedEvent, CompactLog
+from tallystick_node.core.retention import CompactedEvent, CompactLog
 from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import MAIN, Applied, Target

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     ContextChange,
     ContextEvent,

@@ -11,7 +11,7 @@ import pytest
 from tallystick.v1 import state_pb2
 from tallystick_node.core.branches import DeleteBranch, Fork
 from tallystick_node.core.logs import Append
-from tallystick_node.core.retention_types import CompactLog
+from tallystick_node.core.retention import CompactLog
 from tallystick_node.core.state_machine import Command, apply
 from tallystick_node.core.types import Applied, LogRecord
 from tallystick_node.encoding.commands import decode_commands, encode_command

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from tallystick_node.core.branches import DeleteBranch, Fork
 from tallystick_node.core.json_values import load_json
 from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
-from tallystick_node.core.payload_types import CollectPayloads, CollectResult, PutChunks, PutPayload, find_payload_ids
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint
+from tallystick_node.core.payloads import CollectPayloads, CollectResult, PutChunks, PutPayload, find_payload_ids
+from tallystick_node.core.retention import CompactLog, PinCheckpoint
 from tallystick_node.core.state_machine import Command, apply
 from tallystick_node.core.steps import BeginStep, EndStep
 from tallystick_node.core.types import Applied, LogRecord, Refusal, Target

@@ -17,7 +17,7 @@ from tallystick_node.core.branches import DeleteBranch, Fork
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.copies import CopyAgent, CopyResult
 from tallystick_node.core.logs import Append
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint
+from tallystick_node.core.retention import CompactLog, PinCheckpoint
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.encoding.commands import decode_commands, encode_command

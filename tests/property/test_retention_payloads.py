@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from tallystick_node.core.branches import Fork
 from tallystick_node.core.logs import Append, Checkpoint
-from tallystick_node.core.payload_types import find_payload_ids
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint
+from tallystick_node.core.payloads import find_payload_ids
+from tallystick_node.core.retention import CompactLog, PinCheckpoint
 from tallystick_node.core.state_machine import Command, apply
 from tallystick_node.core.types import Applied
 from tallystick_node.encoding.commands import decode_commands, encode_command

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tallystick_node.core.retention_types import Hold, HoldKind, RetentionPolicy
+from tallystick_node.core.retention import Hold, HoldKind, RetentionPolicy
 from tallystick_node.core.types import Target
 from tallystick_node.services.retention.plan import LogFacts, is_bounded, plan
 

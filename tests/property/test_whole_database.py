@@ -22,17 +22,11 @@ from hypothesis import strategies as st
 from tallystick.errors import Compacted, NotFound
 from tallystick.v1 import state_pb2
 from tallystick_node.core.branches import DeleteBranch, Fork, ForkTeam
-from tallystick_node.core.context_types import AllocateWriters, CreateContext
+from tallystick_node.core.contexts import AllocateWriters, CreateContext
 from tallystick_node.core.json_values import load_json
 from tallystick_node.core.leases import AcquireLease, ExpireLease, LeaseEvent, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
-from tallystick_node.core.retention_types import (
-    CompactedEvent,
-    CompactLog,
-    PinCheckpoint,
-    RetentionPolicy,
-    SetRetention,
-)
+from tallystick_node.core.retention import CompactedEvent, CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command, apply
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepStatus

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from tallystick.errors import Denied
 from tallystick_node.access.permissions import Kind, Permissions
 from tallystick_node.access.rules import Right
-from tallystick_node.core.names import is_name
+from tallystick_node.core.checks import is_name
 
 _SHOWN_CHARS: Final = 256
 

@@ -21,7 +21,7 @@ from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
 from tallystick_node.contexts.services.maintenance import ContextMaintenance
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.contexts.services.verification import ReplicaVerification
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_name
 
 Request = TypeVar("Request", context_pb2.SyncRequest, context_pb2.PresenceRequest)
 

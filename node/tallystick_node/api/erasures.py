@@ -8,7 +8,7 @@ from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.encoding.fields import check_target
+from tallystick_node.core.checks import check_target
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.erased_leftovers import find_leftovers
 from tallystick_node.services.erasures import ErasureService

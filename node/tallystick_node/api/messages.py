@@ -12,10 +12,10 @@ from tallystick.v1 import common_pb2, context_pb2, lease_pb2, schema_pb2, state_
 from tallystick_node.api import event_versions
 from tallystick_node.api.revisions import revision as revision
 from tallystick_node.core.branches import ForkedEvent
-from tallystick_node.core.context_types import ContextRecord, VersionRecord
+from tallystick_node.core.contexts import ContextRecord, VersionRecord
 from tallystick_node.core.leases import LeaseChange, LeaseRecord
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.retention_types import Anchor
+from tallystick_node.core.retention import Anchor
 from tallystick_node.core.schemas import Subject, SubjectKind
 from tallystick_node.core.types import MAIN, LogRecord, Target
 

@@ -10,7 +10,7 @@ from tallystick.v1 import payload_pb2, payload_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, read_options
-from tallystick_node.core.payload_types import PayloadRecord
+from tallystick_node.core.payloads import PayloadRecord
 from tallystick_node.services.payloads import PayloadService
 
 

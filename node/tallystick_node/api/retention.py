@@ -11,12 +11,8 @@ from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers, read_options
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
-from tallystick_node.core.names import check_name
-from tallystick_node.core.retention_types import (
-    Hold,
-    RetentionPolicy,
-    RetentionRecord,
-)
+from tallystick_node.core.checks import check_name
+from tallystick_node.core.retention import Hold, RetentionPolicy, RetentionRecord
 from tallystick_node.services.retention.dry_run import LogPlan, RetentionDryRun
 from tallystick_node.services.retention.on_request import CompactedPart, CompactionRequest, RequestedCompaction
 from tallystick_node.services.retention.service import RetentionService

@@ -31,7 +31,7 @@ from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, Mem
 from tallystick_node.contexts.documents.database_copy import check_copy
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
-from tallystick_node.core.context_types import AllocateWriters, StartEpoch, WriterIdsResult
+from tallystick_node.core.contexts import AllocateWriters, StartEpoch, WriterIdsResult
 from tallystick_node.storage.encryption.conversion import store_keyring
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import convert_database, database_key, encrypted_databases

@@ -36,7 +36,7 @@ from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import JsonValue, digest_json, json_size, load_json
 from tallystick_node.core.operations import apply_operation
-from tallystick_node.core.payload_types import CHUNK_ENTRY_BYTES, chunks_of, payload_id
+from tallystick_node.core.payloads import CHUNK_ENTRY_BYTES, chunks_of, payload_id
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.services.retention.archive.encrypted import ENCRYPTED_SUFFIX
 from tallystick_node.services.retention.archive.payload_files import manifest_name

@@ -25,7 +25,7 @@ from tallystick_node.contexts.services.reconciler import ContextReconciler
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.contexts.services.verification import ReplicaVerification
 from tallystick_node.contexts.worker.on_demand import StartedOnDemand
-from tallystick_node.core.context_types import ContextChange, ContextEvent
+from tallystick_node.core.contexts import ContextChange, ContextEvent
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode

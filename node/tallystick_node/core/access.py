@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import Conflict, Reason
-from tallystick_node.core import receipts
+from tallystick_node.core.idempotency import add_receipt, find_receipt, receipt_name
 from tallystick_node.core.types import Applied, Idempotency
 
 if TYPE_CHECKING:
@@ -92,8 +92,8 @@ def decide(tables: Tables, command: SetAccess) -> Applied:
         Conflict: `ACCESS_CONFLICT`, the current document is not the expected one.
         Invalid: `KEY_REUSED`.
     """
-    name = receipts.receipt_name(command.idempotency, ("", command.actor))  # no namespace is empty
-    if (known := receipts.recall(tables, name, command.idempotency)) is not None:
+    name = receipt_name(command.idempotency, ("", command.actor))  # no namespace is empty
+    if (known := find_receipt(tables, name, command.idempotency)) is not None:
         return Applied(AccessResult(known.position))
     if command.expected != tables.access.position:
         raise changed_meanwhile()
@@ -101,7 +101,7 @@ def decide(tables: Tables, command: SetAccess) -> Applied:
     event = AccessEvent(before + 1, command.document, command.time_unix_ms, command.actor)
     tables.add_event(event)
     tables.access.replace(event)
-    receipts.remember(tables, name, command.idempotency, before)
+    add_receipt(tables, name, command.idempotency, before)
     return Applied(AccessResult(event.position), (event,))
 
 

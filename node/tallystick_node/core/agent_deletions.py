@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tallystick.errors import QuotaExceeded, Reason, Refused
-from tallystick_node.core import checks, leases, limits, receipts, transactions
+from tallystick_node.core import checks, leases, limits, transactions
+from tallystick_node.core.idempotency import Receipt, add_receipt, find_receipt, receipt_name
 from tallystick_node.core.logs import DeleteAgent, remove_agent
-from tallystick_node.core.transaction_keys import FirstAttempt
-from tallystick_node.core.transactions import Transact, TransactionResult
+from tallystick_node.core.transactions import FirstAttempt, Transact, TransactionResult
 from tallystick_node.core.types import MAIN, Applied, Idempotency, Target
 
 if TYPE_CHECKING:
@@ -93,8 +93,8 @@ def decide(tables: Tables, command: DeleteAgents) -> Applied:
     Raises:
         Refused: nothing was changed. The metadata name the agent, if one is the cause.
     """
-    name, before = receipt_name(command), tables.position
-    known = receipts.recall(tables, name, command.idempotency)
+    name, before = deletion_receipt_name(command), tables.position
+    known = find_receipt(tables, name, command.idempotency)
     if known is not None:
         return Applied(_replay(tables, command, known))
     logs, more = _select(tables, command)
@@ -107,12 +107,12 @@ def decide(tables: Tables, command: DeleteAgents) -> Applied:
     key = Idempotency(name, b"")  # deletions are counted by their keys, for the effects of steps
     for log in logs:
         events += remove_agent(tables, DeleteAgent(command.time_unix_ms, log.target, key, actor=command.actor), log)
-    receipts.remember(tables, name, command.idempotency, before, more=more)
+    add_receipt(tables, name, command.idempotency, before, more=more)
     deleted = tuple([log.target.agent for log in logs])
     return Applied(AgentsDeleteResult(replace(done, position=tables.position), deleted, more), tuple(events))
 
 
-def receipt_name(command: DeleteAgents) -> str:
+def deletion_receipt_name(command: DeleteAgents) -> str:
     """Return the name of the command's receipt, which does not depend on the order of its parts."""
     parts = command.transaction.parts if command.transaction is not None else ()
     subject = [
@@ -120,10 +120,10 @@ def receipt_name(command: DeleteAgents) -> str:
         *[f"agent {each.agent}" for each in command.agents],
         *[f"prefix {prefix}" for prefix in command.prefixes],
     ]
-    return receipts.receipt_name(command.idempotency, ["agents", command.namespace, command.after, *sorted(subject)])
+    return receipt_name(command.idempotency, ["agents", command.namespace, command.after, *sorted(subject)])
 
 
-def _replay(tables: Tables, command: DeleteAgents, known: receipts.Receipt) -> AgentsDeleteResult:
+def _replay(tables: Tables, command: DeleteAgents, known: Receipt) -> AgentsDeleteResult:
     done = TransactionResult(known.position, (), replayed=True)
     if command.transaction is not None:
         first = transactions.replay(tables, command.transaction, FirstAttempt(known.before, by_name=True))

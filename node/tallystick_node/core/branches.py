@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
 
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, payloads, retention
+from tallystick_node.core.idempotency import check_unused_key, find_replayed, recall_deletion, remember_key
 from tallystick_node.core.logs import DeleteResult
 from tallystick_node.core.types import MAIN, Applied, LogRecord
 
@@ -243,7 +244,7 @@ def _check_readable(tables: Tables, source: LogRecord, seq: int) -> None:
 def _recall(tables: Tables, target: Target, command: Fork | ForkTeam) -> ForkedEvent | None:
     """Return the event of the first attempt if this is a retry, else None."""
     branch = tables.log(target)
-    known = checks.find_replayed(tables, branch, command.idempotency, ForkedEvent) if branch is not None else None
+    known = find_replayed(tables, branch, command.idempotency, ForkedEvent) if branch is not None else None
     return known[0] if known is not None else None
 
 
@@ -292,20 +293,20 @@ def _begin(tables: Tables, source: LogRecord, seq: int, command: Fork | ForkTeam
         fork_position=forked.position,
     )
     lone = tables.retention.state(source, seq) if tables.retention.is_lone(source, seq) else None
-    tables.add_branch(checks.remember_key(tables, log, command.idempotency, forked.position), forked)
+    tables.add_branch(remember_key(tables, log, command.idempotency, forked.position), forked)
     if lone is not None:
         retention.reset_to(tables, log, lone, forked.position)
     return forked
 
 
 def _delete(tables: Tables, command: DeleteBranch) -> Applied:
-    known = checks.recall_deletion(tables, command.target, command.idempotency, BranchDeletedEvent)
+    known = recall_deletion(tables, command.target, command.idempotency, BranchDeletedEvent)
     if known is not None:
         return Applied(DeleteResult(known.position, known.seq, known.time_unix_ms, replayed=True))
     log = checks.find_log(tables, command.target)
     if not log.parent:
         raise Invalid("the first branch of an agent can only be deleted with the agent", metadata={"field": "branch"})
-    checks.check_unused_key(tables, log, command.idempotency)
+    check_unused_key(tables, log, command.idempotency)
     leases.check_epoch(tables, command.target, command.epoch)
     checks.check_expected_seq(command.expected_seq, log.seq)
     child = tables.branches.child(log)

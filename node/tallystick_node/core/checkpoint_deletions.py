@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import Invalid
-from tallystick_node.core import checks, leases, payloads, receipts
-from tallystick_node.core.payload_types import find_payload_ids
+from tallystick_node.core import checks, leases, payloads
+from tallystick_node.core.idempotency import add_receipt, find_receipt, receipt_name
+from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import Applied
 
 if TYPE_CHECKING:
@@ -91,8 +92,8 @@ def decide(tables: Tables, command: DeleteCheckpoints) -> Applied:
     Raises:
         Refused: the command is refused and changed nothing.
     """
-    name, before = receipts.receipt_name(command.idempotency, ["checkpoints", *command.target]), tables.position
-    known = receipts.recall(tables, name, command.idempotency)
+    name, before = receipt_name(command.idempotency, ["checkpoints", *command.target]), tables.position
+    known = find_receipt(tables, name, command.idempotency)
     if known is not None:
         return Applied(CheckpointsDeleteResult(known.position, known.position - known.before, replayed=True))
     log = checks.find_log(tables, command.target)
@@ -108,7 +109,7 @@ def decide(tables: Tables, command: DeleteCheckpoints) -> Applied:
     if taken:
         remove_checkpoints(tables, log, taken, command.time_unix_ms)
         tables.checkpoint_deletions.add_events(log, events)
-    receipts.remember(tables, name, command.idempotency, before)
+    add_receipt(tables, name, command.idempotency, before)
     return Applied(CheckpointsDeleteResult(tables.position, len(events)), tuple(events))
 
 

@@ -1,89 +1,99 @@
 """Checks that several commands share, and the errors that they raise.
 
-Commands check in this order: idempotency key, lease epoch (`leases.check_epoch`), expected seq.
+The checks of single fields need no state: the node that proposes a command makes them. The others are made when it is
+applied, in this order: idempotency key (`idempotency.py`), lease epoch (`leases.check_epoch`), expected seq.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+import re
+from typing import TYPE_CHECKING, Final
 
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick_node.core import limits
-from tallystick_node.core.types import MAIN, RememberedKey
+from tallystick_node.core.json_values import parse_json
+from tallystick_node.core.types import MAIN, Idempotency, Target
 
 if TYPE_CHECKING:
-    from tallystick_node.core.branches import BranchDeletedEvent
-    from tallystick_node.core.logs import DeletedEvent
-    from tallystick_node.core.state_machine import Event
     from tallystick_node.core.tables import Tables
-    from tallystick_node.core.types import Idempotency, LogRecord, Target
+    from tallystick_node.core.types import LogRecord
+
+_NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{limits.NAME_CHARS - 1}}}")
 
 
-EventT = TypeVar("EventT", bound="Event")
-DeletionT = TypeVar("DeletionT", "DeletedEvent", "BranchDeletedEvent")
+def is_name(name: str) -> bool:
+    """Return whether `check_name` accepts a name."""
+    return _NAME.fullmatch(name) is not None
 
 
-def find_replayed(
-    tables: Tables, log: LogRecord, idempotency: Idempotency | None, *kinds: type[EventT]
-) -> tuple[EventT, RememberedKey] | None:
-    """Return the event of the first attempt and its remembered key if this is a retry, else None.
-
-    Raises:
-        Invalid: `KEY_REUSED`, the key was used for another request.
-    """
-    if idempotency is None or log.next_key == 0:
-        return None
-    known = tables.remembered(log.number, idempotency.key)
-    if known is None:
-        return None
-    event = tables.event(known.position)
-    if known.fingerprint != idempotency.fingerprint or not isinstance(event, kinds):
-        raise key_reused(idempotency.key)
-    return event, known
+def check_name(field: str, name: str) -> None:
+    """Raise `Invalid` (`INVALID_NAME`) unless a name starts with a letter or digit and has only those and `._:/@-`."""
+    if _NAME.fullmatch(name) is None:
+        raise Invalid(
+            f"{field} {name[:50]!r} is not a valid name: use 1 to {limits.NAME_CHARS} of A-Z a-z 0-9 . "
+            "_ : / @ -, starting with a letter or digit",
+            reason=Reason.INVALID_NAME,
+            metadata={"field": field, "limit": str(limits.NAME_CHARS)},
+        )
 
 
-def must_forget_keys(log: LogRecord) -> bool:
-    """Return whether the next idempotency key of a log replaces the oldest ones."""
-    return log.next_key + 1 - log.first_key >= limits.KEYS_REMEMBERED + limits.KEYS_PRUNE_STEP
+def check_bytes(field: str, value: bytes, limit: int) -> None:
+    """Raise `Invalid` (`TOO_LARGE`) if a value has more than `limit` bytes."""
+    if len(value) > limit:
+        raise Invalid(
+            f"{field} has {len(value)} bytes, the limit is {limit}",
+            reason=Reason.TOO_LARGE,
+            metadata={"field": field, "limit": str(limit), "unit": "bytes"},
+        )
 
 
-def remember_key(
-    tables: Tables, log: LogRecord, idempotency: Idempotency | None, position: int, mutations: int = 0
-) -> LogRecord:
-    """Store an idempotency key with its event, and return the updated log. The oldest keys are removed in batches."""
+def check_number(field: str, value: int, limit: int) -> None:
+    """Raise `Invalid` (`TOO_LARGE`) if a number is greater than `limit`."""
+    if value > limit:
+        raise Invalid(
+            f"{field} is {value}, the limit is {limit}",
+            reason=Reason.TOO_LARGE,
+            metadata={"field": field, "limit": str(limit)},
+        )
+
+
+def check_count(field: str, count: int, limit: int) -> None:
+    """Raise `Invalid` (`TOO_LARGE`) if a list has more than `limit` items."""
+    if count > limit:
+        raise Invalid(
+            f"{count} {field}, the limit is {limit}",
+            reason=Reason.TOO_LARGE,
+            metadata={"field": field, "limit": str(limit), "unit": "items"},
+        )
+
+
+def check_target(target: Target) -> None:
+    """Raise `Invalid` (`INVALID_NAME`) unless namespace, agent and branch are valid names."""
+    check_name("namespace", target.namespace)
+    check_name("agent", target.agent)
+    check_name("branch", target.branch)
+
+
+def check_actor(actor: str) -> None:
+    """Raise `Invalid` (`TOO_LARGE`) if the name of a command's author is too long."""
+    check_bytes("actor", actor.encode(), limits.ACTOR_BYTES)
+
+
+def check_idempotency(idempotency: Idempotency | None) -> None:
+    """Raise `Invalid` if the key is too long (`TOO_LARGE`) or empty (`INVALID_REQUEST`)."""
     if idempotency is None:
-        return log
-    tables.remember(
-        log.number, log.next_key, idempotency.key, RememberedKey(idempotency.fingerprint, position, mutations)
-    )
-    first, following = log.first_key, log.next_key + 1
-    if must_forget_keys(log):
-        first = following - limits.KEYS_REMEMBERED
-        tables.forget_keys(log.number, first)
-    return log._replace(first_key=first, next_key=following)
+        return
+    if not idempotency.key:
+        raise Invalid("the idempotency key is empty", metadata={"field": "idempotency_key"})
+    check_bytes("idempotency_key", idempotency.key.encode(), limits.KEY_BYTES)
 
 
-def recall_deletion(
-    tables: Tables, target: Target, idempotency: Idempotency | None, kind: type[DeletionT]
-) -> DeletionT | None:
-    """Return the event of the first attempt if this is a retry of a deletion, else None.
-
-    Raises:
-        Invalid: `KEY_REUSED`, the key was used for another request.
-    """
-    known = tables.deletion(target, idempotency.key) if idempotency is not None else None
-    if idempotency is None or known is None:
-        return None
-    event, fingerprint = known
-    if fingerprint != idempotency.fingerprint or not isinstance(event, kind):
-        raise key_reused(idempotency.key)
-    return event
-
-
-def check_unused_key(tables: Tables, log: LogRecord, idempotency: Idempotency | None) -> None:
-    """Raise `Invalid` (`KEY_REUSED`) if the log remembers the key: deletions store theirs elsewhere."""
-    if idempotency is not None and tables.remembered(log.number, idempotency.key) is not None:
-        raise key_reused(idempotency.key)
+def check_metadata(field: str, text: bytes, kind: type[dict[str, object]] | type[list[object]]) -> None:
+    """Raise `Invalid` unless the text is empty, or JSON of the type `kind` within the size limit."""
+    check_bytes(field, text, limits.METADATA_BYTES)
+    if text and not isinstance(parse_json(text, field), kind):
+        what = "an object" if kind is dict else "a list"
+        raise Invalid(f"{field} is not {what}", reason=Reason.INVALID_JSON, metadata={"field": field})
 
 
 def check_expected_seq(expected_seq: int | None, head_seq: int) -> None:
@@ -92,6 +102,22 @@ def check_expected_seq(expected_seq: int | None, head_seq: int) -> None:
         raise Conflict(
             f"the log ends at {head_seq}, not at {expected_seq}",
             metadata={"head_seq": str(head_seq), "expected_seq": str(expected_seq)},
+        )
+
+
+def check_checkpoint_is_new(tables: Tables, log: LogRecord, name: str) -> None:
+    """Raise `AlreadyExists` if the log has a checkpoint of this name."""
+    if tables.has_checkpoint(log, name):
+        raise AlreadyExists(f"checkpoint {name!r} already exists", metadata={"checkpoint": name})
+
+
+def check_is_agent(log: LogRecord) -> None:
+    """Raise `Invalid` if the log is a branch: an agent is deleted by its name alone."""
+    if log.parent:
+        raise Invalid(
+            f"{log.target.branch!r} is a branch of agent {log.target.agent!r}: delete the branch, or "
+            "name the agent alone",
+            metadata={"field": "branch", "branch": log.target.branch},
         )
 
 
@@ -145,23 +171,3 @@ def checkpoint_not_found(target: Target, name: str) -> NotFound:
         reason=Reason.CHECKPOINT_NOT_FOUND,
         metadata={"checkpoint": name},
     )
-
-
-def key_reused(key: str) -> Invalid:
-    return Invalid(f"key {key!r} was already used for another request", reason=Reason.KEY_REUSED, metadata={"key": key})
-
-
-def check_checkpoint_is_new(tables: Tables, log: LogRecord, name: str) -> None:
-    """Raise `AlreadyExists` if the log has a checkpoint of this name."""
-    if tables.has_checkpoint(log, name):
-        raise AlreadyExists(f"checkpoint {name!r} already exists", metadata={"checkpoint": name})
-
-
-def check_is_agent(log: LogRecord) -> None:
-    """Raise `Invalid` if the log is a branch: an agent is deleted by its name alone."""
-    if log.parent:
-        raise Invalid(
-            f"{log.target.branch!r} is a branch of agent {log.target.agent!r}: delete the branch, or "
-            "name the agent alone",
-            metadata={"field": "branch", "branch": log.target.branch},
-        )

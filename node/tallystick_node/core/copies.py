@@ -16,9 +16,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from tallystick.errors import AlreadyExists, Conflict, Invalid, QuotaExceeded, Reason
-from tallystick_node.core import checks, leases, limits, receipts, retention
+from tallystick_node.core import checks, leases, limits, retention
+from tallystick_node.core.idempotency import add_receipt, find_receipt, receipt_name
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.retention_types import CompactedEvent, KeptState, PinnedEvent
+from tallystick_node.core.retention import CompactedEvent, KeptState, PinnedEvent
 from tallystick_node.core.steps import StepRecord, TurnRecord
 from tallystick_node.core.types import Applied, LogRecord, Target
 
@@ -107,8 +108,8 @@ def decide(tables: Tables, command: CopyAgent) -> Applied:
     Raises:
         Refused: the command is refused and changed nothing.
     """
-    name, before = receipts.receipt_name(command.idempotency, ["copy", *command.target, command.name]), tables.position
-    known = receipts.recall(tables, name, command.idempotency)
+    name, before = receipt_name(command.idempotency, ["copy", *command.target, command.name]), tables.position
+    known = find_receipt(tables, name, command.idempotency)
     if known is not None:
         return Applied(CopyResult(known.position, replayed=True))
     source = checks.find_log(tables, command.target)
@@ -118,7 +119,7 @@ def decide(tables: Tables, command: CopyAgent) -> Applied:
     anchor_seq = oldest.point.seq if oldest is not None else 0
     content, states = _read(tables, source, anchor_seq)
     events = _write(tables, command, source, copy, content, states)
-    receipts.remember(tables, name, command.idempotency, before)
+    add_receipt(tables, name, command.idempotency, before)
     return Applied(CopyResult(tables.position), tuple(events))
 
 

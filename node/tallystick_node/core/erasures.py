@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tallystick.errors import Invalid
-from tallystick_node.core import checks, erased_keys, leases, limits, payloads, receipts, teams
+from tallystick_node.core import checks, leases, limits, payloads, teams
+from tallystick_node.core.idempotency import add_receipt, find_receipt, keep_erased_keys, receipt_name
 from tallystick_node.core.logs import DeleteAgent, remove_agent
-from tallystick_node.core.payload_types import CollectPayloads, PayloadRecord, PayloadsCollectedEvent, chunks_of
+from tallystick_node.core.payloads import CollectPayloads, PayloadRecord, PayloadsCollectedEvent, chunks_of
 from tallystick_node.core.teams import DeleteTeamCheckpoint
 from tallystick_node.core.types import MAIN, Applied, Idempotency, LogRecord, Target
 
@@ -34,7 +35,7 @@ _ERASED_UNIX_MS: Final = 0
 class EraseAgent:
     """Erase an agent that exists or was deleted. `questions` is the name prefix of the agents with its questions.
 
-    `keeps_keys`: refuse delayed attempts of its writes (`erased_keys.py`). Since version 5 of the cluster.
+    `keeps_keys`: refuse delayed attempts of its writes (`keep_erased_keys`). Since version 5 of the cluster.
     """
 
     time_unix_ms: int
@@ -114,16 +115,16 @@ def decide(tables: Tables, command: EraseAgent) -> Applied:
     Raises:
         Refused: nothing was changed.
     """
-    name = receipts.receipt_name(command.idempotency, ["erase", *command.target])
-    is_retry = receipts.recall(tables, name, command.idempotency) is not None
+    name = receipt_name(command.idempotency, ["erase", *command.target])
+    is_retry = find_receipt(tables, name, command.idempotency) is not None
     events: list[Event] = []
     if not is_retry:
         before = tables.position
         _check(tables, command)
         if command.keeps_keys:
-            erased_keys.keep(tables, tables.erasures.logs(command), command.time_unix_ms)
+            keep_erased_keys(tables, tables.erasures.logs(command), command.time_unix_ms)
         events += _delete(tables, command, Idempotency(name, b""))
-        receipts.remember(tables, name, command.idempotency, before)
+        add_receipt(tables, name, command.idempotency, before)
     events += _collect(tables, command)
     namespace, before_unix_ms = command.target.namespace, _ERASED_UNIX_MS + 1
     more = tables.payloads.unreferenced(namespace, before_unix_ms, 1) or tables.payloads.unused_chunks(

@@ -11,17 +11,19 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from tallystick.errors import Invalid, QuotaExceeded, Refused
-from tallystick_node.core import (
-    checks,
-    erased_keys,
-    leases,
-    limits,
-    payloads,
-    schemas,
-)
+from tallystick_node.core import checks, leases, limits, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.hashing import hash_mutation
+from tallystick_node.core.idempotency import (
+    check_unused_key,
+    find_replayed,
+    key_reused,
+    must_forget_keys,
+    new_log,
+    recall_deletion,
+    remember_key,
+)
 from tallystick_node.core.json_values import digest_json, format_pointer
 from tallystick_node.core.merges import record_merges
 from tallystick_node.core.operations import apply_operation, is_needless
@@ -252,9 +254,9 @@ def append_result(last: MutationEvent, mutations: int, *, replayed: bool = False
 def _append(tables: Tables, command: Append) -> Applied:
     log = tables.log(command.target)
     is_new = log is None
-    log = log or erased_keys.new_log(tables, command.target, command.idempotency, command.time_unix_ms)
+    log = log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
     known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
-    known = checks.find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
+    known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
     if known is not None:
         return Applied(_replay_append(command, *known))
     schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
@@ -282,7 +284,7 @@ def _append(tables: Tables, command: Append) -> Applied:
     events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, command.mutations)
     last = events[-1]
     keyed = last.position if command.checkpoint is None else last.position + 1
-    log = checks.remember_key(tables, log, command.idempotency, keyed, len(events))
+    log = remember_key(tables, log, command.idempotency, keyed, len(events))
     tables.add_mutations(log.number, events)
     record_observations(tables, log, command.mutations, events)
     record_merges(tables, log, command.mutations, events)
@@ -310,7 +312,7 @@ def _replay_append(command: Append, event: MutationEvent | CheckpointEvent, know
     if wanted is not None and not event.state_digest:  # it was deleted since
         is_same = (wanted.name, wanted.step) == (event.name, event.step)
     if not (known.mutations and is_same):
-        raise checks.key_reused(command.idempotency.key if command.idempotency is not None else "")
+        raise key_reused(command.idempotency.key if command.idempotency is not None else "")
     return AppendResult(
         event.position - 1,
         event.seq - known.mutations + 1,
@@ -336,7 +338,7 @@ def _is_plain(log: LogRecord, command: Append, rising: Sequence[object]) -> bool
         and mutation.merged is None
         and mutation.takes_back is None
         and command.checkpoint is None
-        and not checks.must_forget_keys(log)
+        and not must_forget_keys(log)
     )
 
 
@@ -371,7 +373,7 @@ def _store_plain(tables: Tables, log: LogRecord, command: Append, key: Idempoten
 
 def _checkpoint(tables: Tables, command: Checkpoint) -> Applied:
     log = checks.find_log(tables, command.target)
-    known = checks.find_replayed(tables, log, command.idempotency, CheckpointEvent)
+    known = find_replayed(tables, log, command.idempotency, CheckpointEvent)
     if known is not None:
         event, _ = known
         return Applied(CheckpointResult(event.position, event, replayed=True))
@@ -398,7 +400,7 @@ def _take_checkpoint(tables: Tables, log: LogRecord, command: Checkpoint, docume
         state_digest=digest_json(document.root),
         observed=command.observed,
     )
-    log = checks.remember_key(tables, log, command.idempotency, taken.position)
+    log = remember_key(tables, log, command.idempotency, taken.position)
     tables.add_checkpoint(log.number, taken)
     log = log._replace(time_unix_ms=taken.time_unix_ms, position=taken.position, checkpoint=taken.name)
     tables.save_log(log, document)
@@ -407,12 +409,12 @@ def _take_checkpoint(tables: Tables, log: LogRecord, command: Checkpoint, docume
 
 
 def _delete_agent(tables: Tables, command: DeleteAgent) -> Applied:
-    known = checks.recall_deletion(tables, command.target, command.idempotency, DeletedEvent)
+    known = recall_deletion(tables, command.target, command.idempotency, DeletedEvent)
     if known is not None:
         return Applied(DeleteResult(known.position, known.seq, known.time_unix_ms, replayed=True))
     log = checks.find_log(tables, command.target)
     checks.check_is_agent(log)
-    checks.check_unused_key(tables, log, command.idempotency)
+    check_unused_key(tables, log, command.idempotency)
     leases.check_epoch(tables, command.target, command.epoch)
     checks.check_expected_seq(command.expected_seq, log.seq)
     events = remove_agent(tables, command, log)

@@ -41,7 +41,7 @@ from tallystick_node.core.branches import (
     ForkTeam,
 )
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent, CheckpointsDeleteResult, DeleteCheckpoints
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     ContextDeleteResult,
     ContextEvent,
@@ -81,7 +81,7 @@ from tallystick_node.core.logs import (
     _checkpoint,
     _delete_agent,
 )
-from tallystick_node.core.payload_types import (
+from tallystick_node.core.payloads import (
     AnyPayloadEvent,
     CollectPayloads,
     PayloadCommand,
@@ -89,7 +89,7 @@ from tallystick_node.core.payload_types import (
     PutChunks,
     PutPayload,
 )
-from tallystick_node.core.retention_types import (
+from tallystick_node.core.retention import (
     CompactedEvent,
     CompactLog,
     PinCheckpoint,

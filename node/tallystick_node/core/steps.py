@@ -15,9 +15,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
 
 from tallystick.errors import Conflict, NotFound, Reason, Refused
-from tallystick_node.core import checks, erased_keys, leases, payloads, schemas
+from tallystick_node.core import checks, leases, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
+from tallystick_node.core.idempotency import find_replayed, new_log, remember_key
 from tallystick_node.core.logs import MutationEvent, apply_mutations, chain_mutations, next_log_record
 from tallystick_node.core.types import Applied, LogRecord
 
@@ -251,7 +252,7 @@ def effect_key(effects_id: bytes, target: Target, record: StepRecord) -> str:
 
 def _begin_step(tables: Tables, command: BeginStep) -> Applied:
     log = _log_or_new(tables, command)
-    known = checks.find_replayed(tables, log, command.idempotency, MutationEvent)
+    known = find_replayed(tables, log, command.idempotency, MutationEvent)
     record = tables.steps.newest(log, command.name)
     if known is not None and record is not None:
         return _as_it_is(tables, record, begun_position=known[0].position)
@@ -306,7 +307,7 @@ def _end_of(tables: Tables, record: StepRecord) -> MutationEvent | None:
 
 def _end_step(tables: Tables, command: EndStep) -> Applied:
     log = checks.find_log(tables, command.target)
-    known = checks.find_replayed(tables, log, command.idempotency, MutationEvent)
+    known = find_replayed(tables, log, command.idempotency, MutationEvent)
     record = tables.steps.newest(log, command.name)
     if known is not None and record is not None:
         return Applied(
@@ -352,7 +353,7 @@ def _status_after(command: EndStep) -> StepStatus:
 
 def _begin_turn(tables: Tables, command: BeginTurn) -> Applied:
     log = _log_or_new(tables, command)
-    known = checks.find_replayed(tables, log, command.idempotency, MutationEvent)
+    known = find_replayed(tables, log, command.idempotency, MutationEvent)
     if known is not None:
         return _turn_decided(known[0], known[0].seq, replayed=True)
     leases.check_epoch(tables, command.target, command.epoch)
@@ -364,7 +365,7 @@ def _begin_turn(tables: Tables, command: BeginTurn) -> Applied:
 
 def _end_turn(tables: Tables, command: EndTurn) -> Applied:
     log = checks.find_log(tables, command.target)
-    known = checks.find_replayed(tables, log, command.idempotency, MutationEvent)
+    known = find_replayed(tables, log, command.idempotency, MutationEvent)
     if known is not None:
         return _turn_decided(known[0], command.turn, replayed=True)
     leases.check_epoch(tables, command.target, command.epoch)
@@ -398,7 +399,7 @@ def _turn_decided(event: MutationEvent, turn: int, *, replayed: bool = False) ->
 def _log_or_new(tables: Tables, command: BeginStep | BeginTurn) -> LogRecord:
     """Return the log, or a new record if the agent does not exist yet. Other branches than `main` must exist."""
     log = tables.log(command.target)
-    return log or erased_keys.new_log(tables, command.target, command.idempotency, command.time_unix_ms)
+    return log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
 
 
 def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEvent:
@@ -422,7 +423,7 @@ def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEve
         raise
     document.commit()
     (event,) = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, mutations)
-    log = checks.remember_key(tables, log, command.idempotency, event.position, len(mutations))
+    log = remember_key(tables, log, command.idempotency, event.position, len(mutations))
     tables.add_mutations(log.number, [event])
     record_observations(tables, log, mutations, [event])
     schemas.save_version_changes(tables, log.number, rising)

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from tallystick_node.core.editable_state import EditableState
-from tallystick_node.core.payload_types import PayloadTables
-from tallystick_node.core.retention_types import RetentionTables
+from tallystick_node.core.payloads import PayloadTables
+from tallystick_node.core.retention import RetentionTables
 
 if TYPE_CHECKING:
     from tallystick_node.core.access import AccessTables
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from tallystick_node.core.branches import BranchDeletedEvent, BranchTables, ForkedEvent
     from tallystick_node.core.causality import ObservationTables
     from tallystick_node.core.checkpoint_deletions import CheckpointDeletionTables
-    from tallystick_node.core.context_types import ContextTables
+    from tallystick_node.core.contexts import ContextTables
     from tallystick_node.core.copies import CopyTables
     from tallystick_node.core.erasures import ErasureTables
+    from tallystick_node.core.idempotency import ReceiptTables
     from tallystick_node.core.leases import LeaseTables
     from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
     from tallystick_node.core.merges import MergeTables
-    from tallystick_node.core.receipts import ReceiptTables
     from tallystick_node.core.schemas import SchemaTables
     from tallystick_node.core.state_machine import Event, PlainEvent
     from tallystick_node.core.steps import StepTables

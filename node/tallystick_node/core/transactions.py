@@ -4,10 +4,18 @@
   rolled back, and the error names the part.
 - The mutations get consecutive positions, in the order of the logs' names, and one time: the latest of these logs.
 - In transactions of version 1, the mutations are in the order of the request, and each log has its own time.
-- A retry (`transaction_keys.py`) is answered from the stored events. For a log that was deleted or compacted since,
+- A retry is answered from the stored events. For a log that was deleted or compacted since,
   only the position is known.
 - A part without mutations only checks where its log ends, and needs no lease.
 - `encode_team_command` has checked that no log is named twice, and that the first part has mutations.
+
+Each log that a transaction appends to remembers its idempotency key.
+
+- So a retry is recognized if its parts are in another order, or if some of its logs were deleted.
+- The log of the first part remembers the client's key, like the key of an append. The other logs remember the key under
+  a name of its own, since their appends and other transactions may use the same key.
+- Transactions of version 1 are remembered only by the log of their first part, and recognized only in the same order.
+  Until all members have version 2, no log remembers more than that, so nodes of both versions find the same.
 """
 
 from __future__ import annotations
@@ -21,7 +29,8 @@ from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
-from tallystick_node.core.hashing import NO_HASH
+from tallystick_node.core.hashing import NO_HASH, hash_parts
+from tallystick_node.core.idempotency import check_erased_key, key_reused, remember_key
 from tallystick_node.core.logs import (
     AppendResult,
     MutationEvent,
@@ -31,19 +40,12 @@ from tallystick_node.core.logs import (
     next_log_record,
 )
 from tallystick_node.core.merges import record_merges
-from tallystick_node.core.transaction_keys import (
-    FirstAttempt,
-    check_not_erased,
-    find_first_attempt,
-    keys_of_parts,
-    offsets_of,
-)
-from tallystick_node.core.types import MAIN, Applied, LogRecord
+from tallystick_node.core.types import MAIN, Applied, Idempotency, LogRecord
 
 if TYPE_CHECKING:
     from tallystick_node.core.schemas import StateSchema
     from tallystick_node.core.tables import Tables
-    from tallystick_node.core.types import Idempotency, Mutation, Target
+    from tallystick_node.core.types import Mutation, Target
 
 
 class Part(NamedTuple):
@@ -86,6 +88,18 @@ class TransactionResult:
     position: int
     parts: tuple[AppendResult, ...]
     replayed: bool = False
+
+
+class FirstAttempt(NamedTuple):
+    """The first attempt of a transaction.
+
+    Attributes:
+        before: position before its first mutation.
+        by_name: its parts were applied in the order of their logs' names, else in the order of the request.
+    """
+
+    before: int
+    by_name: bool
 
 
 def decide(tables: Tables, command: Transact) -> Applied:
@@ -143,6 +157,73 @@ def load_states(tables: Tables, logs: Iterable[LogRecord | None]) -> Iterator[Ed
                 metadata={"limit": str(limits.TEAM_STATES_BYTES), "size_bytes": str(size_bytes)},
             )
         yield document
+
+
+def mutation_offsets(sizes: Sequence[tuple[Target, int]], *, by_name: bool) -> list[int]:
+    """Return for each part of a transaction the number of mutations in the parts that are applied before it.
+
+    Args:
+        sizes: log and number of mutations of each part.
+        by_name: the parts are applied in the order of their logs' names, else in the given order.
+    """
+    offsets, before = [0] * len(sizes), 0
+    for at in sorted(range(len(sizes)), key=lambda at: sizes[at][0]) if by_name else range(len(sizes)):
+        offsets[at] = before
+        before += sizes[at][1]
+    return offsets
+
+
+def offsets_of(command: Transact, *, by_name: bool) -> list[int]:
+    """Return `mutation_offsets` of a transaction's parts."""
+    return mutation_offsets([(part.target, len(part.mutations)) for part in command.parts], by_name=by_name)
+
+
+def keys_of_parts(command: Transact) -> list[Idempotency | None]:
+    """Return for each part the key that its log will remember, or None."""
+    key = command.idempotency
+    if key is None or not command.version:
+        return [key, *[None] * (len(command.parts) - 1)]
+    shared = Idempotency(_shared_name(command, key.key), command.fingerprint)
+    return [Idempotency(key.key, command.fingerprint), *[shared] * (len(command.parts) - 1)]
+
+
+def find_first_attempt(tables: Tables, command: Transact) -> FirstAttempt | None:
+    """Return the first attempt if this is a retry, else None.
+
+    Raises:
+        Invalid: `KEY_REUSED`, the key was used for another request.
+    """
+    key = command.idempotency
+    if key is None:
+        return None
+    shared_name, is_reused = _shared_name(command, key.key), False
+    for at, part in enumerate(command.parts):
+        log = tables.log(part.target) if part.mutations else None
+        if log is None or not log.next_key:
+            continue
+        own, shared = tables.remembered(log.number, key.key), tables.remembered(log.number, shared_name)
+        for known in (own, shared):
+            if known is None:
+                continue
+            by_name = known.fingerprint == command.fingerprint
+            if by_name or (at == 0 and known.fingerprint == key.fingerprint):
+                offset = offsets_of(command, by_name=by_name)[at]
+                return FirstAttempt(known.position - offset - len(part.mutations), by_name)
+        is_reused = is_reused or shared is not None or (at == 0 and own is not None)
+    if is_reused:
+        raise key_reused(key.key)
+    return None
+
+
+def check_not_erased(tables: Tables, command: Transact) -> None:
+    """Raise `Invalid` (`KEY_REUSED`) if the transaction would create an erased agent that it had appended to."""
+    if command.idempotency is None:
+        return
+    new = [part.target for part in command.parts if part.mutations and tables.log(part.target) is None]
+    keys = (command.idempotency.key, _shared_name(command, command.idempotency.key)) if new else ()
+    for target in new:
+        for key in keys:
+            check_erased_key(tables, target, key, command.time_unix_ms)
 
 
 def _apply_parts(command: Transact, documents: Mapping[int, EditableState]) -> Transact:
@@ -228,7 +309,7 @@ def _write(
     part = command.parts[at]
     log = log or LogRecord(number=tables.last_log + 1, target=part.target)
     events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, part.mutations)
-    log = checks.remember_key(tables, log, key, events[-1].position, len(events))
+    log = remember_key(tables, log, key, events[-1].position, len(events))
     tables.add_mutations(log.number, events)
     record_observations(tables, log, part.mutations, events)
     record_merges(tables, log, part.mutations, events)
@@ -236,3 +317,13 @@ def _write(
     tables.save_log(next_log_record(log, events[-1], part.mutations, document), document)
     payloads.add_mutation_references(tables, log.number, events, part.mutations)
     return events
+
+
+def _shared_name(command: Transact, key: str) -> str:
+    """Return the name of a key in the logs of all parts but the first.
+
+    It covers the names of all logs that are appended to, so that only a transaction of the same logs can be refused as
+    `KEY_REUSED`. It is longer than a client's key can be.
+    """
+    logs = sorted(part.target for part in command.parts if part.mutations)
+    return f"transaction:{hash_parts(b'', key.encode(), *[name.encode() for log in logs for name in log]).hex()}"

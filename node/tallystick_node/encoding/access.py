@@ -10,10 +10,10 @@ from typing import Final
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.access import SetAccess
+from tallystick_node.core.checks import check_bytes, check_idempotency
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Idempotency
 from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.fields import check_bytes, check_idempotency
 
 _FINGERPRINT_BYTES: Final = 16
 

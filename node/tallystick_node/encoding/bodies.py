@@ -18,7 +18,7 @@ from tallystick.log.v1 import log_pb2
 from tallystick_node.core.access import SetAccess
 from tallystick_node.core.branches import DeleteBranch
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     CreateContext,
     DeleteContext,
@@ -31,8 +31,8 @@ from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Checkpoint, DeleteAgent
-from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
+from tallystick_node.core.payloads import CollectPayloads, PutChunks, PutPayload
+from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command, Unchecked
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn

@@ -9,8 +9,8 @@ from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchCommand, DeleteBranch, Fork, ForkTeam
+from tallystick_node.core.checks import check_bytes, check_idempotency, check_name, check_target
 from tallystick_node.core.hashing import hash_parts
-from tallystick_node.core.names import check_name
 from tallystick_node.core.types import MAIN, Idempotency
 from tallystick_node.encoding.bodies import (
     decode_idempotency,
@@ -20,7 +20,6 @@ from tallystick_node.encoding.bodies import (
     encode_target,
 )
 from tallystick_node.encoding.errors import UnsupportedFormat
-from tallystick_node.encoding.fields import check_bytes, check_idempotency, check_target
 
 _FINGERPRINT_BYTES: Final = 16
 

@@ -18,13 +18,12 @@ from tallystick.errors import Invalid, Reason
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.causality import ObservedLog
+from tallystick_node.core.checks import check_bytes, check_name
 from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
-from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import AgentCommand
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand
 from tallystick_node.core.types import MAIN, Mutation
 from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.fields import check_bytes
 
 _PLACES: Final = tuple(
     state_pb2.Mutation(append_index=index).SerializeToString() for index in range(limits.APPEND_MUTATIONS)

@@ -22,13 +22,20 @@ from tallystick_node.core.access import Checked, SetAccess
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.branches import DeleteBranch, Fork, ForkTeam
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
+from tallystick_node.core.checks import (
+    check_bytes,
+    check_idempotency,
+    check_metadata,
+    check_name,
+    check_number,
+    check_target,
+)
 from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
-from tallystick_node.core.names import check_name
-from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, SetRetention
+from tallystick_node.core.payloads import CollectPayloads, PutChunks, PutPayload
+from tallystick_node.core.retention import CompactLog, PinCheckpoint, SetRetention
 from tallystick_node.core.schemas import RegisterSchema
 from tallystick_node.core.state_machine import AgentCommand, Command, Unchecked
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand
@@ -41,7 +48,6 @@ from tallystick_node.encoding.branches import decode_fork, encode_branch_command
 from tallystick_node.encoding.causality import admit_observed, without_observed_logs
 from tallystick_node.encoding.contexts import encode_context_command
 from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.fields import check_bytes, check_idempotency, check_metadata, check_number, check_target
 from tallystick_node.encoding.leases import encode_lease_command
 from tallystick_node.encoding.mutations import decode_mutations
 from tallystick_node.encoding.payloads import encode_payload_command

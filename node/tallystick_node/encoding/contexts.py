@@ -7,7 +7,8 @@ from typing import Final, assert_never
 from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
-from tallystick_node.core.context_types import (
+from tallystick_node.core.checks import check_bytes, check_name, check_target
+from tallystick_node.core.contexts import (
     AllocateWriters,
     CreateContext,
     DeleteContext,
@@ -16,10 +17,8 @@ from tallystick_node.core.context_types import (
     SealContext,
     StartEpoch,
 )
-from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import ContextCommand
 from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.fields import check_bytes, check_target
 
 GUID_BYTES: Final = 16
 

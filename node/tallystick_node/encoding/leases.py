@@ -5,9 +5,9 @@ from __future__ import annotations
 from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
+from tallystick_node.core.checks import check_bytes, check_number, check_target
 from tallystick_node.core.leases import AcquireLease, LeaseCommand, ReleaseLease
 from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.fields import check_bytes, check_number, check_target
 
 
 def encode_lease_command(command: LeaseCommand) -> log_pb2.Command:

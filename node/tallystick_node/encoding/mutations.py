@@ -18,14 +18,13 @@ from tallystick.errors import Invalid, Reason
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.causality import ObservedLog
+from tallystick_node.core.checks import check_bytes, check_name
 from tallystick_node.core.json_values import END, Tokens, check_pointer, is_index, parse_json, parse_pointer
 from tallystick_node.core.merges import MergedBranch, SeqRange
-from tallystick_node.core.names import check_name
-from tallystick_node.core.payload_types import find_payload_ids, may_name_payloads
+from tallystick_node.core.payloads import find_payload_ids, may_name_payloads
 from tallystick_node.core.types import MAIN, Mutation, Operation, OperationKind
 from tallystick_node.encoding.causality import admit_observed, observed_logs
 from tallystick_node.encoding.errors import Malformed, UnsupportedFormat
-from tallystick_node.encoding.fields import check_bytes
 
 RESERVED_KINDS: Final = ("step.", "turn.")
 """Prefixes of kinds that clients cannot append: `steps.py` creates these mutations."""

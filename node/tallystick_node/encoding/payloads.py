@@ -8,16 +8,9 @@ from typing import Final
 from tallystick.errors import Invalid, Reason
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
-from tallystick_node.core.names import check_name
-from tallystick_node.core.payload_types import (
-    CHUNK_ENTRY_BYTES,
-    CollectPayloads,
-    PayloadCommand,
-    PutChunks,
-    chunks_of,
-)
+from tallystick_node.core.checks import check_bytes, check_name, check_number
+from tallystick_node.core.payloads import CHUNK_ENTRY_BYTES, CollectPayloads, PayloadCommand, PutChunks, chunks_of
 from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.fields import check_bytes, check_number
 
 HASH_BYTES: Final = 32
 """Size of a payload id, and of the hash of a chunk."""

@@ -12,14 +12,13 @@ from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
+from tallystick_node.core.checks import check_bytes, check_count, check_idempotency, check_name, check_target
 from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.erasures import EraseAgent
-from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import ReceiptCommand
 from tallystick_node.core.transactions import Transact
 from tallystick_node.core.types import Idempotency
 from tallystick_node.encoding.bodies import decode_idempotency, encode_fields, encode_idempotency
-from tallystick_node.encoding.fields import check_bytes, check_count, check_idempotency, check_target
 from tallystick_node.encoding.teams import as_asked, by_name, decode_transaction, encode_transaction
 
 CommandT = TypeVar("CommandT", DeleteAgents, DeleteCheckpoints, CopyAgent)

@@ -7,15 +7,9 @@ from typing import Final
 from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
-from tallystick_node.core.names import check_name
-from tallystick_node.core.retention_types import (
-    PinCheckpoint,
-    RetentionCommand,
-    RetentionPolicy,
-    SetRetention,
-)
+from tallystick_node.core.checks import check_bytes, check_name, check_number, check_target
+from tallystick_node.core.retention import PinCheckpoint, RetentionCommand, RetentionPolicy, SetRetention
 from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.fields import check_bytes, check_number, check_target
 
 _HASH_BYTES: Final = 32
 

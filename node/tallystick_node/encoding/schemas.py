@@ -7,10 +7,9 @@ from typing import Final
 from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_bytes, check_name, check_number
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.fields import check_bytes, check_number
 from tallystick_node.encoding.mutations import RESERVED_KINDS, STATE_KIND
 
 _VERSION_MAX: Final = 2**31 - 1

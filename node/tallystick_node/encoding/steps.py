@@ -18,14 +18,13 @@ from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
+from tallystick_node.core.checks import check_bytes, check_idempotency, check_name, check_number, check_target
 from tallystick_node.core.json_values import parse_json
-from tallystick_node.core.names import check_name
 from tallystick_node.core.steps import StepCommand, StepRecord, StepStatus
 from tallystick_node.core.types import Mutation, Operation
 from tallystick_node.encoding.bodies import encode_fields
 from tallystick_node.encoding.causality import admit_observed
 from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.fields import check_bytes, check_idempotency, check_number, check_target
 from tallystick_node.encoding.mutations import admit_operations, admit_payloads, find_pieces, serialize_mutation
 
 

@@ -12,14 +12,20 @@ from tallystick._model.fields import Fields
 from tallystick.errors import Invalid
 from tallystick.log.v1 import log_pb2
 from tallystick_node.core import limits
+from tallystick_node.core.checks import (
+    check_bytes,
+    check_count,
+    check_idempotency,
+    check_metadata,
+    check_name,
+    check_target,
+)
 from tallystick_node.core.hashing import hash_parts
-from tallystick_node.core.names import check_name
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint, TeamCommand
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Target
 from tallystick_node.encoding.bodies import decode_idempotency, encode_fields, encode_idempotency
 from tallystick_node.encoding.causality import without_observed
-from tallystick_node.encoding.fields import check_bytes, check_count, check_idempotency, check_metadata, check_target
 from tallystick_node.encoding.mutations import decode_mutation
 
 _FINGERPRINT_BYTES: Final = 16

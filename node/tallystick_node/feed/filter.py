@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 from tallystick.errors import Invalid
 from tallystick_node.core.access import AccessEvent
-from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
+from tallystick_node.core.contexts import ContextEvent, WriterIdsEvent
 from tallystick_node.core.logs import MutationEvent
-from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
-from tallystick_node.core.retention_types import RetentionEvent
+from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
+from tallystick_node.core.retention import RetentionEvent
 from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from tallystick_node.core import limits
+from tallystick_node.core.checks import check_bytes
 from tallystick_node.core.json_values import JsonObject, JsonValue, canonical_json, parse_json
-from tallystick_node.encoding.fields import check_bytes
 from tallystick_node.schemas.references import invalid, resolve_references
 from tallystick_node.schemas.subschemas import in_place, location, subschemas, target
 

@@ -19,8 +19,8 @@ from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error
 from tallystick.v1 import state_pb2
 from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, questions_prefix
 from tallystick_node.core import runs
+from tallystick_node.core.checks import is_name
 from tallystick_node.core.json_values import load_json
-from tallystick_node.core.names import is_name
 from tallystick_node.core.steps import StepStatus
 from tallystick_node.core.types import MAIN, LogRecord
 from tallystick_node.encoding.mutations import decode_mutation

@@ -14,13 +14,12 @@ from typing import Final, TypeVar
 
 from tallystick.errors import Compacted, NotFound
 from tallystick_node.core.branches import BranchCommand, DeleteBranch, Fork, ForkResult, ForkTeam
+from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.copies import CopyAgent, CopyResult
 from tallystick_node.core.logs import DeleteResult
-from tallystick_node.core.names import check_name
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.branches import keyed_deletion, keyed_team, with_fork_key
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.encoding.receipts import with_key
 from tallystick_node.services.logs import WriteOptions
 from tallystick_node.services.replicated_log import (

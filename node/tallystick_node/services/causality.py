@@ -19,13 +19,12 @@ from tallystick.v1 import causality_pb2, common_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.causality import ObservedLog
-from tallystick_node.core.context_types import ContextEvent
+from tallystick_node.core.checks import check_name, check_target
+from tallystick_node.core.contexts import ContextEvent
 from tallystick_node.core.logs import DeletedEvent, MutationEvent
-from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.causality import admit_observed
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.feed.feed import Feed
 from tallystick_node.feed.filter import EventFilter
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog

@@ -8,11 +8,10 @@ from typing import Final
 
 from tallystick.errors import Invalid, Reason, Refused
 from tallystick_node.core import limits
+from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.leases import AcquireLease, LeaseCommand, LeaseRecord, LeaseResult, ReleaseLease, RenewLease
-from tallystick_node.core.names import check_name
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import batch_commands, encode_command
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.services import visible
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, unwrap_outcome
 from tallystick_node.services.visible import Rights, unrestricted, visible_page

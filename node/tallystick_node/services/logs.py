@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from tallystick.errors import Refused
 from tallystick.v1 import state_pb2
+from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.logs import (
     Append,
     AppendResult,
@@ -25,11 +26,9 @@ from tallystick_node.core.logs import (
     DeleteResult,
     MutationEvent,
 )
-from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import Outcome
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.commands import encode_request
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.feed.feed import Feed
 from tallystick_node.feed.filter import Batch, EventFilter

@@ -9,8 +9,8 @@ from typing import Final
 
 from tallystick.errors import Invalid
 from tallystick_node.core import limits
+from tallystick_node.core.checks import check_target
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.merges import MergeBases, MergeQueries
 

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from tallystick._model.overview import Activity, AgentSummary
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_name
 from tallystick_node.services.activity_index import ActivityIndex
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, agent_ranges, unrestricted

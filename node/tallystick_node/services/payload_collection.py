@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.limits import COLLECTED_AT_ONCE
-from tallystick_node.core.payload_types import CollectPayloads
+from tallystick_node.core.payloads import CollectPayloads
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.storage.state.payloads import PayloadQueries
 

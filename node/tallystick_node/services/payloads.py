@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from tallystick.errors import Invalid
 from tallystick_node.core import limits
-from tallystick_node.core.names import check_name
-from tallystick_node.core.payload_types import (
+from tallystick_node.core.checks import check_name
+from tallystick_node.core.payloads import (
     ChunkRef,
     ChunksResult,
     PayloadRecord,
@@ -21,8 +21,8 @@ from tallystick_node.core.payload_types import (
     PutChunks,
     PutPayload,
     chunks_of,
+    payload_not_found,
 )
-from tallystick_node.core.payloads import payload_not_found
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.payloads import check_hashes
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items

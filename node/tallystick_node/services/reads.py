@@ -14,9 +14,8 @@ from typing import Final, NamedTuple
 from tallystick._rpc.selection import Selection
 from tallystick.errors import Compacted, Invalid, NotFound, Overloaded, Reason, Unavailable
 from tallystick_node.core import limits
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.services.overviews import Overviews
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, VisibleLogs, unrestricted, visible_page

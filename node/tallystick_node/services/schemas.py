@@ -14,8 +14,8 @@ from typing import Final
 import orjson
 
 from tallystick.errors import Conflict, Invalid, Reason, Unavailable
+from tallystick_node.core.checks import check_name
 from tallystick_node.core.json_values import parse_json
-from tallystick_node.core.names import check_name
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, SchemaRecord, SchemaResult, Subject
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.schemas import check_subject

@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 from tallystick.errors import Invalid, Reason, Unavailable
 from tallystick.v1 import common_pb2, state_pb2
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.steps import (
     BeginStep,
     BeginTurn,
@@ -26,7 +26,6 @@ from tallystick_node.core.steps import (
 )
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_request
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.encoding.steps import (
     Failure,
     completed_mutation,

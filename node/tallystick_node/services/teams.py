@@ -11,7 +11,7 @@ from tallystick.errors import Invalid, NotFound
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits, teams
 from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_name
 from tallystick_node.core.teams import (
     DeleteTeamCheckpoint,
     TakeTeamCheckpoint,
@@ -20,8 +20,7 @@ from tallystick_node.core.teams import (
     TeamCheckpointResult,
     TeamMember,
 )
-from tallystick_node.core.transaction_keys import mutation_offsets
-from tallystick_node.core.transactions import Part, Transact, TransactionResult
+from tallystick_node.core.transactions import Part, Transact, TransactionResult, mutation_offsets
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.mutations import admit_mutations

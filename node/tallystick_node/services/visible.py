@@ -24,10 +24,10 @@ from tallystick_node.access.owned_names import OWNED, owned_prefix, prefixes_of_
 from tallystick_node.access.permissions import Permissions, Scope
 from tallystick_node.access.rules import Right
 from tallystick_node.core import limits
-from tallystick_node.core.context_types import ContextEvent
+from tallystick_node.core.contexts import ContextEvent
 from tallystick_node.core.json_values import load_json
 from tallystick_node.core.logs import MutationEvent
-from tallystick_node.core.retention_types import RetentionEvent
+from tallystick_node.core.retention import RetentionEvent
 from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target

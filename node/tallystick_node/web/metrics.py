@@ -21,7 +21,7 @@ from tallystick_node.config.values import NodeConfig
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.interfaces import Documents
 from tallystick_node.contexts.services.documents import DocumentService
-from tallystick_node.core.context_types import ContextRecord
+from tallystick_node.core.contexts import ContextRecord
 from tallystick_node.web.sync_times import TimedSyncs
 
 DOCUMENTS: Final = 100

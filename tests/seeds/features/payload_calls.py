@@ -11,7 +11,7 @@ from tallystick import Client, Consistency
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.retry import failure_of
 from tallystick.v1 import payload_pb2
-from tallystick_node.core.payload_types import ChunkRef, manifest_of
+from tallystick_node.core.payloads import ChunkRef, manifest_of
 
 
 class PayloadCalls:

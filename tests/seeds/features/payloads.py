@@ -18,7 +18,7 @@ from typing import Final
 from tallystick import JSON, CheckpointEvent, Client, Consistency, DecidedMutation, Event, MutationEvent, ops
 from tallystick.errors import Conflict, NotFound, Reason, TallystickError
 from tallystick_node.core import limits
-from tallystick_node.core.payload_types import chunks_of, find_payload_ids
+from tallystick_node.core.payloads import chunks_of, find_payload_ids
 from tallystick_node.sim.cluster import SimCluster
 from tests.seeds.features.payload_calls import PayloadCalls
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tallystick_node.core import retention as core
-from tallystick_node.core.retention_types import KeptState
+from tallystick_node.core.retention import KeptState
 from tallystick_node.storage.state import retention as retention_reads
 from tallystick_node.storage.state.retention import SqlRetentionTables
 from tests.seeds.seed import Plan, SeedFailed, run_seed

@@ -24,7 +24,7 @@ from tallystick_node.cli import main
 from tallystick_node.cli.backup import _partial as open_partial
 from tallystick_node.cli.errors import CliError
 from tallystick_node.consensus.members import Member, Members, decode_members
-from tallystick_node.core.context_types import AllocateWriters, CreateContext, SealContext, WriterIdsResult
+from tallystick_node.core.contexts import AllocateWriters, CreateContext, SealContext, WriterIdsResult
 from tallystick_node.core.limits import FIRST_WRITER
 from tallystick_node.core.state_machine import Command, Outcome
 from tallystick_node.storage.errors import (

@@ -20,9 +20,9 @@ from tallystick._model.fields import CONVERTERS, Converter, Fields, types_of
 from tallystick.v1.state_pb2 import AgentDeleted, CheckpointInfo
 from tallystick_node.api import watch_events
 from tallystick_node.core.access import AccessEvent
-from tallystick_node.core.context_types import WriterIdsEvent
+from tallystick_node.core.contexts import WriterIdsEvent
 from tallystick_node.core.logs import MutationEvent
-from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
+from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
 from tallystick_node.core.state_machine import Event
 
 TYPES = {

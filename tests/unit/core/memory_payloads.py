@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from tallystick_node.core.payload_types import ChunkRecord, PayloadRecord, PayloadUsage
+from tallystick_node.core.payloads import ChunkRecord, PayloadRecord, PayloadUsage
 
 
 class MemoryPayloads:
-    """An implementation of `tallystick_node.core.payload_types.PayloadTables`.
+    """An implementation of `tallystick_node.core.payloads.PayloadTables`.
 
     Args:
         numbers_of: the numbers of an agent's logs.

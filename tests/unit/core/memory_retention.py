@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.retention_types import Anchor, CompactedEvent, KeptState, PinnedEvent, Point, RetentionRecord
+from tallystick_node.core.retention import Anchor, CompactedEvent, KeptState, PinnedEvent, Point, RetentionRecord
 from tallystick_node.core.types import LogRecord
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class MemoryRetention:
-    """An implementation of `tallystick_node.core.retention_types.RetentionTables`."""
+    """An implementation of `tallystick_node.core.retention.RetentionTables`."""
 
     def __init__(self, tables: MemoryTables) -> None:
         self._tables = tables

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.causality import Observation, Place
-from tallystick_node.core.context_types import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
+from tallystick_node.core.contexts import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent

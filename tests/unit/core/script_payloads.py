@@ -9,7 +9,7 @@ import hashlib
 import re
 from typing import Final
 
-from tallystick_node.core.payload_types import (
+from tallystick_node.core.payloads import (
     ChunkRef,
     ChunksResult,
     CollectPayloads,

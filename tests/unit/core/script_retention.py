@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallystick_node.core.retention_types import (
+from tallystick_node.core.retention import (
     CompactLog,
     CompactResult,
     PinCheckpoint,

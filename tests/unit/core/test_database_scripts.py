@@ -26,7 +26,7 @@ from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease
 from tallystick_node.core.logs import DeleteAgent
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
+from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Operation, OperationKind, Refusal
 from tallystick_node.encoding import access

@@ -29,7 +29,7 @@ from pathlib import Path
 import pytest
 
 from tallystick_node.core.branches import ForkResult
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     ContextDeleteResult,
     ContextRecord,
@@ -47,8 +47,8 @@ from tallystick_node.core.json_values import canonical_json, json_size, parse_po
 from tallystick_node.core.leases import LeaseResult
 from tallystick_node.core.limits import FIRST_WRITER
 from tallystick_node.core.logs import Append, AppendResult, Checkpoint, CheckpointResult, DeleteAgent, DeleteResult
-from tallystick_node.core.payload_types import ChunksResult, CollectResult, PayloadResult, find_payload_ids
-from tallystick_node.core.retention_types import CompactResult, PinResult, RetentionResult
+from tallystick_node.core.payloads import ChunksResult, CollectResult, PayloadResult, find_payload_ids
+from tallystick_node.core.retention import CompactResult, PinResult, RetentionResult
 from tallystick_node.core.schemas import SchemaResult
 from tallystick_node.core.state_machine import Command, ContextCommand, apply
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand, StepResult, TurnResult

@@ -11,7 +11,7 @@ from tallystick.log.v1 import log_pb2
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.branches import BranchCommand, DeleteBranch, Fork, ForkTeam
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     CreateContext,
     DeleteContext,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     CreateContext,
     DeleteContext,

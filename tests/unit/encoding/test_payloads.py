@@ -8,7 +8,7 @@ from tallystick.errors import Invalid, Reason
 from tallystick.v1 import state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.logs import Checkpoint
-from tallystick_node.core.payload_types import (
+from tallystick_node.core.payloads import (
     ChunkRef,
     CollectPayloads,
     PayloadCommand,

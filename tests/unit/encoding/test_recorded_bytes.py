@@ -20,7 +20,7 @@ from tallystick_node.core.access import Checked, SetAccess
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.branches import BranchDeletedEvent, DeleteBranch, Fork, ForkedEvent, ForkTeam
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent, DeleteCheckpoints
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     AllocateWriters,
     CreateContext,
     DeleteContext,
@@ -33,8 +33,8 @@ from tallystick_node.core.copies import CopyAgent
 from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
 from tallystick_node.core.logs import Append, Checkpoint, CheckpointEvent, DeleteAgent, DeletedEvent, MutationEvent
-from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
-from tallystick_node.core.retention_types import (
+from tallystick_node.core.payloads import CollectPayloads, PutChunks, PutPayload
+from tallystick_node.core.retention import (
     CompactedEvent,
     CompactLog,
     PinCheckpoint,

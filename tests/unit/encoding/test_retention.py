@@ -6,7 +6,7 @@ import pytest
 
 from tallystick.errors import Invalid
 from tallystick_node.core import limits
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
+from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.state_machine import Command
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tests.unit.storage.state.helpers import START_MS, target

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 
-from tallystick_node.core.context_types import ContextChange, ContextEvent, WriterIdsEvent
+from tallystick_node.core.contexts import ContextChange, ContextEvent, WriterIdsEvent
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target

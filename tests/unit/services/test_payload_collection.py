@@ -9,7 +9,7 @@ import pytest
 
 from tallystick.errors import Unavailable
 from tallystick_node.core.logs import Append
-from tallystick_node.core.payload_types import CollectPayloads, PutChunks, PutPayload
+from tallystick_node.core.payloads import CollectPayloads, PutChunks, PutPayload
 from tallystick_node.core.state_machine import Command
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.services import payload_collection as module

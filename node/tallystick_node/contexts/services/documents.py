@@ -32,11 +32,9 @@ from tallystick_node.contexts.services.stream_limits import ActiveWriterIds, Con
 from tallystick_node.contexts.services.sync_stream import InfoOf, MakeHeader, Responses, SyncStream
 from tallystick_node.contexts.services.update_pipeline import StreamDependencies
 from tallystick_node.core import limits as core_limits
-from tallystick_node.core.context_types import ContextRecord, VersionRecord
-from tallystick_node.core.contexts import not_found
-from tallystick_node.core.names import check_name
+from tallystick_node.core.checks import check_bytes, check_name
+from tallystick_node.core.contexts import ContextRecord, VersionRecord, not_found
 from tallystick_node.core.types import MAIN, Target
-from tallystick_node.encoding.fields import check_bytes
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, page_items
 
 _INCARNATION_BYTES: Final = 16

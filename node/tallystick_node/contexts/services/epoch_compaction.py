@@ -28,7 +28,7 @@ from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BASE_BYTES
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.core.context_types import ContextChange, ContextEvent, ContextRecord
+from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord
 
 log = logging.getLogger(__name__)
 

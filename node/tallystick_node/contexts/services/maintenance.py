@@ -14,7 +14,7 @@ from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1.maintenance_pb2 import MaintenanceReply, MaintenanceRequest
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
-from tallystick_node.core.context_types import ContextRecord
+from tallystick_node.core.contexts import ContextRecord
 
 MAINTENANCE_VERSION: Final = 7
 """Peer version from which nodes serve `ContextMaintenanceService`."""

@@ -19,8 +19,7 @@ from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services.limits import LOOK_PAGE, RECORDS_CACHED, RETRY_EVERY_S
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.core.context_types import ContextChange, ContextEvent, ContextRecord
-from tallystick_node.core.contexts import FIRST_EPOCH
+from tallystick_node.core.contexts import FIRST_EPOCH, ContextChange, ContextEvent, ContextRecord
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,8 @@ from tallystick.errors import Invalid, NotFound, Reason, Refused
 from tallystick_node.contexts import limits
 from tallystick_node.contexts import schema as schemas
 from tallystick_node.contexts.updates.validation import UpdateLimits, UpdateSender, validate_update
-from tallystick_node.core.context_types import (
+from tallystick_node.core.checks import check_bytes, check_name, check_number
+from tallystick_node.core.contexts import (
     AllocateWriters,
     ContextDeleteResult,
     ContextEvent,
@@ -33,15 +34,13 @@ from tallystick_node.core.context_types import (
     VersionRecord,
     VersionResult,
     WriterIdsResult,
+    not_found,
 )
-from tallystick_node.core.contexts import not_found
 from tallystick_node.core.json_values import parse_json
-from tallystick_node.core.names import check_name
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.contexts import check_context_name
-from tallystick_node.encoding.fields import check_bytes, check_number
 from tallystick_node.services import visible
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, unrestricted, visible_page

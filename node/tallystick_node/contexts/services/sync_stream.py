@@ -28,7 +28,7 @@ from tallystick_node.contexts.services.resent_edits import ResentEdits, is_fragm
 from tallystick_node.contexts.services.stream_limits import WriterStream
 from tallystick_node.contexts.services.stream_replies import QuorumAcks, StreamReplies
 from tallystick_node.contexts.services.update_pipeline import PendingUpdates, StreamDependencies, UpdatePipeline
-from tallystick_node.core.context_types import ContextRecord
+from tallystick_node.core.contexts import ContextRecord
 
 Responses: TypeAlias = AsyncGenerator[context_pb2.SyncResponse, None]
 MakeHeader: TypeAlias = Callable[[], common_pb2.ResponseHeader]

@@ -32,8 +32,8 @@ from tallystick_node.contexts.services.registry import ContextRegistry, check_wr
 from tallystick_node.contexts.services.stream_limits import ActiveWriterIds, WriterStream
 from tallystick_node.contexts.services.stream_replies import QuorumAcks, StreamReplies
 from tallystick_node.core import limits as core_limits
-from tallystick_node.core.context_types import ContextRecord
-from tallystick_node.encoding.fields import check_bytes
+from tallystick_node.core.checks import check_bytes
+from tallystick_node.core.contexts import ContextRecord
 
 
 class PendingUpdates:

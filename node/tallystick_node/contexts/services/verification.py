@@ -31,8 +31,7 @@ from tallystick_node.contexts.services.document_comparison import (
     root_of,
 )
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.core.context_types import ContextRecord
-from tallystick_node.core.contexts import FIRST_EPOCH
+from tallystick_node.core.contexts import FIRST_EPOCH, ContextRecord
 
 DIFFERENT_REPORTED: Final = 100
 """Differing contexts named in an answer."""

@@ -25,7 +25,7 @@ from tallystick_node.contexts.updates import delete_sets, state_vectors
 from tallystick_node.contexts.updates.decode import decode
 from tallystick_node.contexts.updates.validation import is_agent_writer
 from tallystick_node.contexts.yjs.messages import AwarenessState
-from tallystick_node.core.context_types import ContextRecord
+from tallystick_node.core.contexts import ContextRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from tallystick.errors import NotFound
-from tallystick_node.core.names import check_name
-from tallystick_node.core.retention_types import RetentionPolicy
+from tallystick_node.core.checks import check_name
+from tallystick_node.core.retention import RetentionPolicy
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.retention.log_reader import LogReader

@@ -11,7 +11,7 @@ from typing import Final
 
 from tallystick.errors import Compacted, NotFound, Reason
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.retention_types import Hold, RetentionPolicy, RetentionRecord
+from tallystick_node.core.retention import Hold, RetentionPolicy, RetentionRecord
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.log_file import ArchivePart

@@ -11,9 +11,9 @@ from functools import partial
 
 from tallystick.errors import Compacted, Conflict, Overloaded, Reason, Unavailable
 from tallystick_node.core import checks, limits
-from tallystick_node.core.retention_types import CompactResult, Hold
+from tallystick_node.core.checks import check_target
+from tallystick_node.core.retention import CompactResult, Hold
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.fields import check_target
 from tallystick_node.services.replicated_log import BARRIER_TIMEOUT_S, Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.archive.writer import ArchiveWriter

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tallystick_node.core.retention_types import Hold, RetentionPolicy
+from tallystick_node.core.retention import Hold, RetentionPolicy
 from tallystick_node.core.types import Target
 
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import Final
 
 from tallystick_node.core.checkpoint_deletions import CheckpointsDeleteResult, DeleteCheckpoints
+from tallystick_node.core.checks import check_name
 from tallystick_node.core.logs import CheckpointEvent
-from tallystick_node.core.names import check_name
-from tallystick_node.core.retention_types import (
+from tallystick_node.core.retention import (
     Anchor,
     CompactLog,
     CompactResult,

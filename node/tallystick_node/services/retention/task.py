@@ -20,7 +20,7 @@ from typing import Final, Protocol, TypeVar
 from tallystick._shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
 from tallystick_node.access.active_rules import without_recheck
-from tallystick_node.core.retention_types import CompactResult, RetentionPolicy
+from tallystick_node.core.retention import CompactResult, RetentionPolicy
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.archive.writer import ArchiveWriter

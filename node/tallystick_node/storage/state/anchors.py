@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tallystick_node.core.hashing import NO_HASH
-from tallystick_node.core.retention_types import Anchor, KeptState, Point
+from tallystick_node.core.retention import Anchor, KeptState, Point
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import AncestrySegment, find_mutation_at

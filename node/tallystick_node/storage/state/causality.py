@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick_node.core import checks
 from tallystick_node.core.causality import Observation, Place
-from tallystick_node.core.retention_types import Point
+from tallystick_node.core.retention import Point
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection

@@ -14,7 +14,7 @@ import orjson
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
-from tallystick_node.core.payload_types import find_payload_ids
+from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import LogRecord
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.storage.checksums import checksum_names, event_sum, row_sum

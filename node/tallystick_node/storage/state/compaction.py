@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from tallystick_node.core import limits
-from tallystick_node.core.retention_types import Anchor
+from tallystick_node.core.retention import Anchor
 from tallystick_node.core.types import LogRecord
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple, TypeVar
 
 from tallystick_node.core import limits
-from tallystick_node.core.context_types import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
+from tallystick_node.core.contexts import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page, take_page

@@ -15,7 +15,7 @@ from typing import Final
 
 from tallystick_node.core import limits
 from tallystick_node.core.erasures import EraseAgent
-from tallystick_node.core.payload_types import PayloadRecord
+from tallystick_node.core.payloads import PayloadRecord
 from tallystick_node.core.types import LogRecord
 from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME

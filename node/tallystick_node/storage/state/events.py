@@ -15,11 +15,11 @@ from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
-from tallystick_node.core.context_types import ContextEvent, WriterIdsEvent
+from tallystick_node.core.contexts import ContextEvent, WriterIdsEvent
 from tallystick_node.core.leases import LeaseEvent
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
-from tallystick_node.core.payload_types import PayloadEvent, PayloadsCollectedEvent
-from tallystick_node.core.retention_types import CompactedEvent, PinnedEvent, RetentionEvent
+from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
+from tallystick_node.core.retention import CompactedEvent, PinnedEvent, RetentionEvent
 from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent

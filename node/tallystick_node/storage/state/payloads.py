@@ -16,7 +16,7 @@ from typing import Final
 import orjson
 
 from tallystick_node.core import payloads
-from tallystick_node.core.payload_types import ChunkRecord, PayloadRecord, PayloadUsage, chunks_of
+from tallystick_node.core.payloads import ChunkRecord, PayloadRecord, PayloadUsage, chunks_of
 from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import Page
@@ -51,7 +51,7 @@ _BELOW: Final = "log = ? AND seq < ? AND seq NOT IN (SELECT value FROM json_each
 
 
 class SqlPayloadTables:
-    """SQLite implementation of `tallystick_node.core.payload_types.PayloadTables`.
+    """SQLite implementation of `tallystick_node.core.payloads.PayloadTables`.
 
     Args:
         flush: writes buffered rows to the database.

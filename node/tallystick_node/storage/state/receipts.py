@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallystick_node.core.receipts import Receipt
+from tallystick_node.core.idempotency import Receipt
 from tallystick_node.storage.checksums import check_sum, key_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection
@@ -19,7 +19,7 @@ _COUNTER: Final = ""
 
 
 class SqlReceiptTables:
-    """SQLite implementation of `tallystick_node.core.receipts.ReceiptTables`."""
+    """SQLite implementation of `tallystick_node.core.idempotency.ReceiptTables`."""
 
     def __init__(self, sql: SqliteConnection) -> None:
         self._sql = sql

@@ -15,8 +15,15 @@ from tallystick_node.core import checks
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import CheckpointEvent
-from tallystick_node.core.retention import find_holds
-from tallystick_node.core.retention_types import Anchor, CompactedEvent, Hold, KeptState, PinnedEvent, RetentionRecord
+from tallystick_node.core.retention import (
+    Anchor,
+    CompactedEvent,
+    Hold,
+    KeptState,
+    PinnedEvent,
+    RetentionRecord,
+    find_holds,
+)
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
@@ -87,7 +94,7 @@ class LogTables(Protocol):
 
 
 class SqlRetentionTables:
-    """SQLite implementation of `tallystick_node.core.retention_types.RetentionTables`."""
+    """SQLite implementation of `tallystick_node.core.retention.RetentionTables`."""
 
     def __init__(self, sql: SqliteConnection, host: LogTables, steps: SqlStepTables, merges: SqlMergeTables) -> None:
         self._sql = sql

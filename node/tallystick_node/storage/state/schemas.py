@@ -15,12 +15,11 @@ from typing import Final, NamedTuple
 
 from tallystick.errors import Refused
 from tallystick_node.core import checks, limits, schemas
-from tallystick_node.core.agent_deletions import DeleteAgents, receipt_name
+from tallystick_node.core.agent_deletions import DeleteAgents, deletion_receipt_name
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.schemas import SchemaRecord, StateSchema, Subject, SubjectKind
 from tallystick_node.core.tables import Tables
-from tallystick_node.core.transaction_keys import find_first_attempt
-from tallystick_node.core.transactions import Transact
+from tallystick_node.core.transactions import Transact, find_first_attempt
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import Page, take_page
@@ -264,7 +263,10 @@ class SchemaQueries:
     def is_retry(self, command: Transact | DeleteAgents) -> bool:
         """Return whether a transaction is a retry, or uses the key of another one."""
         if isinstance(command, DeleteAgents):
-            return command.idempotency is not None and self._tables.receipts.find(receipt_name(command)) is not None
+            return (
+                command.idempotency is not None
+                and self._tables.receipts.find(deletion_receipt_name(command)) is not None
+            )
         try:
             return find_first_attempt(self._tables, command) is not None
         except Refused:

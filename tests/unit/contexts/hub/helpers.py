@@ -20,8 +20,7 @@ from tallystick_node.contexts.services.documents import Caller, DocumentService
 from tallystick_node.contexts.services.registry import ContextListener, ContextRegistry
 from tallystick_node.contexts.updates.state_vectors import decode
 from tallystick_node.contexts.updates.validation import UpdateSender, validate_update
-from tallystick_node.core.context_types import ContextChange, ContextEvent, ContextRecord, WriterIdsResult
-from tallystick_node.core.contexts import not_found
+from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord, WriterIdsResult, not_found
 from tallystick_node.services.replicated_log import ReadOptions
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.contexts import Owner

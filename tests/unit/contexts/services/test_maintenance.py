@@ -16,7 +16,7 @@ from tallystick_node.contexts.limits import BASE_BYTES
 from tallystick_node.contexts.services.epoch_compaction import SEALED_S, EpochCompaction, StaleSealTask
 from tallystick_node.contexts.services.registry import ContextListener, ContextRegistry
 from tallystick_node.contexts.services.verification import DIFFERENT_REPORTED, ReplicaVerification
-from tallystick_node.core.context_types import ContextChange, ContextEvent, ContextRecord
+from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord
 from tallystick_node.storage.pages import Page
 from tests.unit.contexts.replication.helpers import compare
 

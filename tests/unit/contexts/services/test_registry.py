@@ -15,7 +15,7 @@ from tallystick_node.consensus.runner import Runner
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.services import registry
 from tallystick_node.contexts.services.registry import ContextRegistry, NewVersion
-from tallystick_node.core.context_types import AllocateWriters, ContextChange, ContextEvent
+from tallystick_node.core.contexts import AllocateWriters, ContextChange, ContextEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command

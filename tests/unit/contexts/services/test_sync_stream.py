@@ -11,7 +11,7 @@ from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services import limits, stream_limits, update_pipeline
-from tallystick_node.core.context_types import ContextChange
+from tallystick_node.core.contexts import ContextChange
 from tests.unit.contexts.hub.helpers import (
     DOCUMENT,
     GUID,

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from tallystick_node.core.branches import Fork
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
+from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.state_machine import Command, apply
 from tallystick_node.core.steps import BeginStep, EndStep
 from tallystick_node.core.teams import TakeTeamCheckpoint

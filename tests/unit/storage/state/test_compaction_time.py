@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick_node.core.retention_types import CompactLog, CompactResult, PinCheckpoint
+from tallystick_node.core.retention import CompactLog, CompactResult, PinCheckpoint
 from tallystick_node.storage.state import rebuild
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.verify import verify

@@ -19,7 +19,7 @@ import pytest
 
 from tallystick.errors import Compacted, NotFound
 from tallystick_node.core.branches import DeleteBranch, Fork
-from tallystick_node.core.context_types import AllocateWriters, CreateContext, DeleteContext, SaveVersion
+from tallystick_node.core.contexts import AllocateWriters, CreateContext, DeleteContext, SaveVersion
 from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease
 from tallystick_node.core.limits import FIRST_WRITER
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind

@@ -13,7 +13,7 @@ import pytest
 
 from tallystick.errors import NotFound, Reason
 from tallystick_node.core import limits
-from tallystick_node.core.context_types import CreateContext, DeleteContext
+from tallystick_node.core.contexts import CreateContext, DeleteContext
 from tallystick_node.core.json_values import canonical_json, parse_json
 from tallystick_node.core.logs import AppendResult, CheckpointEvent, DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import Command

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tallystick_node.core.branches import DeleteBranch, Fork
-from tallystick_node.core.context_types import CreateContext
+from tallystick_node.core.contexts import CreateContext
 from tallystick_node.core.leases import AcquireLease
-from tallystick_node.core.retention_types import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
+from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command
 from tallystick_node.core.teams import DeleteTeamCheckpoint, TakeTeamCheckpoint

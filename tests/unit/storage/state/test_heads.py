@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tallystick_node.core.branches import Fork
-from tallystick_node.core.retention_types import CompactLog
+from tallystick_node.core.retention import CompactLog
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head, StateRead

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick_node.core.context_types import CreateContext
+from tallystick_node.core.contexts import CreateContext
 from tallystick_node.core.leases import AcquireLease
 from tallystick_node.core.logs import AppendResult, DeleteResult
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind

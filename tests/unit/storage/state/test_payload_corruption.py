@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tallystick_node.core.logs import Append
-from tallystick_node.core.payload_types import PayloadRecord, PutChunks, PutPayload, payload_id
+from tallystick_node.core.payloads import PayloadRecord, PutChunks, PutPayload, payload_id
 from tallystick_node.core.state_machine import Command
 from tallystick_node.storage.state.database import Database
 from tests.plugins.encrypted_databases import plain_only

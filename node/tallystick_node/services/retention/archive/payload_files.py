@@ -14,7 +14,7 @@ import logging
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from tallystick_node.core.payload_types import PayloadRecord, chunks_of, find_payload_ids
+from tallystick_node.core.payloads import PayloadRecord, chunks_of, find_payload_ids
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.log_file import ArchivePart, path_part

@@ -12,7 +12,7 @@ from typing import Final
 
 import orjson
 
-from tallystick_node.core.context_types import (
+from tallystick_node.core.contexts import (
     ContextChange,
     ContextEvent,
     ContextRecord,

@@ -12,7 +12,7 @@ from typing import Final
 
 import orjson
 
-from tallystick_node.core.payload_types import (
+from tallystick_node.core.payloads import (
     ChunkRecord,
     PayloadChange,
     PayloadEvent,

@@ -14,7 +14,7 @@ from typing import Final
 
 import orjson
 
-from tallystick_node.core.retention_types import (
+from tallystick_node.core.retention import (
     Anchor,
     CompactedEvent,
     KeptState,
