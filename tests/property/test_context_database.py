@@ -22,7 +22,7 @@ from tallystick_node.core.contexts import (
     WriterIdsEvent,
 )
 from tallystick_node.core.limits import FIRST_WRITER
-from tallystick_node.core.state_machine import Command, ContextCommand, Event, apply
+from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database
@@ -40,7 +40,7 @@ GUID, NAME = st.sampled_from(GUIDS), st.sampled_from(NAMES)
 TIME = st.integers(START_MS, START_MS + 5)
 EPOCH = st.sampled_from([1, 1, 2, 2, 3])
 CONTENT = st.sampled_from([b"one", b"two"])
-CONTEXT_COMMANDS: st.SearchStrategy[ContextCommand] = st.one_of(
+CONTEXT_COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(CreateContext, TIME, st.just("demo"), NAME, GUID, st.just(b""), st.sampled_from([b"", b"seed"])),
     st.builds(CreateContext, TIME, st.just("demo"), NAME, GUID),
     st.builds(DeleteContext, TIME, st.just("demo"), NAME, st.sampled_from([b"", *GUIDS])),

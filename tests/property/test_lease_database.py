@@ -21,6 +21,7 @@ from tallystick_node.core.leases import (
     RenewLease,
 )
 from tallystick_node.core.logs import (
+    AgentCommand,
     Append,
     AppendResult,
     Checkpoint,
@@ -30,7 +31,7 @@ from tallystick_node.core.logs import (
     DeletedEvent,
     MutationEvent,
 )
-from tallystick_node.core.state_machine import AgentCommand, Command, Event, apply
+from tallystick_node.core.state_machine import Command, Event, apply
 from tallystick_node.core.types import Applied, Refusal, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database, Entry

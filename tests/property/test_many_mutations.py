@@ -8,9 +8,14 @@ from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
 from tallystick_node.encoding import mutations
-from tallystick_node.encoding.causality import without_observed
 from tallystick_node.encoding.errors import Malformed, UnsupportedFormat
-from tallystick_node.encoding.mutations import admit_mutations, decode_mutation, decode_mutations, validate_mutation
+from tallystick_node.encoding.mutations import (
+    admit_mutations,
+    decode_mutation,
+    decode_mutations,
+    validate_mutation,
+    without_observed,
+)
 
 
 def operation(kind="SET", path="/a", value=b"1"):

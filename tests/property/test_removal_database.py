@@ -21,8 +21,8 @@ from tallystick_node.core.retention import CompactLog, PinCheckpoint
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.encoding.commands import decode_commands, encode_command
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.encoding.mutations import admit_mutations
-from tallystick_node.encoding.receipts import with_key
 from tallystick_node.storage.state import snapshots
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtLastTurn, AtSeq, Head

@@ -13,8 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tallystick_node.core.json_values import canonical_json, digest_json, json_size
-from tallystick_node.core.logs import Append, AppendResult, CheckpointResult, DeleteResult
-from tallystick_node.core.state_machine import AgentCommand
+from tallystick_node.core.logs import AgentCommand, Append, AppendResult, CheckpointResult, DeleteResult
 from tallystick_node.core.types import Operation, OperationKind, Refusal
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtCheckpoint, AtSeq, Head

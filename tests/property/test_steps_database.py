@@ -12,8 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tallystick_node.core.logs import DeleteAgent
-from tallystick_node.core.state_machine import AgentCommand
+from tallystick_node.core.logs import AgentCommand, DeleteAgent
 from tallystick_node.core.steps import (
     BeginStep,
     BeginTurn,

@@ -30,7 +30,7 @@ from tallystick_node.core.teams import (
 from tallystick_node.core.transactions import Part, Transact, TransactionResult
 from tallystick_node.core.types import MAIN, Applied, Mutation, Operation, OperationKind, Refusal, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
-from tallystick_node.encoding.teams import keyed_checkpoint, keyed_transaction
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
 from tests.property.replicas import check_replicas
@@ -67,20 +67,20 @@ def moved(
         operations = [increment(amount), BROKEN] if at == broken else [increment(amount)]
         expected_seq = odd if at == len(places) - 1 and odd >= 0 else None
         parts.append(Part(place, append(operations).mutations, expected_seq))
-    return keyed_transaction(Transact(time_ms, tuple(parts), None, "me", version=version), key)
+    return with_key(Transact(time_ms, tuple(parts), None, "me", version=version), key)
 
 
 def again(command: Command) -> Command:
     """The same request; of a transaction, with its parts in the opposite order."""
     if not isinstance(command, Transact) or command.idempotency is None:
         return command
-    return keyed_transaction(replace(command, parts=command.parts[::-1], idempotency=None), command.idempotency.key)
+    return with_key(replace(command, parts=command.parts[::-1], idempotency=None), command.idempotency.key)
 
 
 def cut(name: str, prefix: str, members: list[Target], key: str, time_ms: int) -> TakeTeamCheckpoint:
     seen = (ContextCursor("plan", b"cursor"),)
     command = TakeTeamCheckpoint(time_ms, "demo", name, b"", tuple(members), prefix, MAIN, seen, b'{"step":1}', "me")
-    return keyed_checkpoint(command, key)
+    return with_key(command, key)
 
 
 TRANSACTIONS = st.builds(

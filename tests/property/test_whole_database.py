@@ -33,10 +33,9 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, S
 from tallystick_node.core.teams import DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import MAIN, Applied, Mutation, Target
-from tallystick_node.encoding.branches import keyed_deletion, keyed_team, with_fork_key
 from tallystick_node.encoding.commands import decode_commands, encode_command, encode_request
+from tallystick_node.encoding.fingerprints import with_fork_key, with_key
 from tallystick_node.encoding.steps import completed_mutation, result_of
-from tallystick_node.encoding.teams import keyed_transaction
 from tallystick_node.feed.filter import EventFilter
 from tallystick_node.storage.state.database import Database, Entry
 from tallystick_node.storage.state.queries import AtSeq, AtTime, Head
@@ -154,13 +153,13 @@ class Thrower:
         position = self.dice.choice(cuts) if cuts and self.dice.random() < 0.5 else position
         old = self.dice.random() < 0.3  # a node of the first version asked
         command = ForkTeam(self._time_ms(), "demo", prefix, branch, position, source, from_checkpoint=not old)
-        return _decoded(encode_command(keyed_team(command, self._key())))
+        return _decoded(encode_command(with_key(command, self._key())))
 
     def _delete_branch(self) -> Command:
         place = self._place()
         place = place if place.branch != MAIN else target("a", "b1")
         command = DeleteBranch(self._time_ms(), place, epoch=self._epoch(place))
-        return _decoded(encode_command(keyed_deletion(command, self._key())))
+        return _decoded(encode_command(with_key(command, self._key())))
 
     def _delete_agent(self) -> Command:
         place = self._place()._replace(branch=MAIN)
@@ -221,7 +220,7 @@ class Thrower:
         command = moved(places, [1, -2], broken, odd, self._time_ms(), "")
         first, *others = [part._replace(epoch=self._epoch(part.target)) for part in command.parts]
         parts = (first, *[self._seen(part) if self.dice.random() < 0.3 else part for part in others])
-        return _decoded(encode_command(keyed_transaction(replace(command, parts=parts), self._key())))
+        return _decoded(encode_command(with_key(replace(command, parts=parts), self._key())))
 
     def _seen(self, part: Part) -> Part:
         """It only says where its log must end."""

@@ -10,12 +10,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import Conflict, Reason
+from tallystick_node.core import checks
+from tallystick_node.core.hashing import hash_parts, pack_u64
 from tallystick_node.core.idempotency import add_receipt, find_receipt, receipt_name
 from tallystick_node.core.types import Applied, Idempotency
 
 if TYPE_CHECKING:
-    from tallystick_node.core.state_machine import Unchecked
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables, Unchecked
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,10 @@ class SetAccess:
     expected: int
     actor: str = ""
     idempotency: Idempotency | None = None
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
 
 
 class Checked(NamedTuple):
@@ -53,6 +58,9 @@ class AccessEvent:
     document: bytes = field(repr=False)
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        return hash_parts(b"access" + pack_u64(self.time_unix_ms), self.actor.encode(), self.document)
 
 
 class AccessResult(NamedTuple):
@@ -85,7 +93,7 @@ def is_outdated(tables: Tables, command: Checked) -> bool:
     return command.access < tables.access.position
 
 
-def decide(tables: Tables, command: SetAccess) -> Applied:
+def set_access(tables: Tables, command: SetAccess) -> Applied:
     """Replace the document.
 
     Raises:

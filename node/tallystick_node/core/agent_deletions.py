@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from tallystick.errors import QuotaExceeded, Reason, Refused
+from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, transactions
 from tallystick_node.core.idempotency import Receipt, add_receipt, find_receipt, receipt_name
 from tallystick_node.core.logs import DeleteAgent, remove_agent
@@ -22,8 +22,7 @@ from tallystick_node.core.transactions import FirstAttempt, Transact, Transactio
 from tallystick_node.core.types import MAIN, Applied, Idempotency, Target
 
 if TYPE_CHECKING:
-    from tallystick_node.core.state_machine import Event
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import LogRecord
 
 QUESTIONS: Final = "tallystick.questions/"
@@ -59,6 +58,13 @@ class DeleteAgents:
     is_batch: bool = False
     after: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        _check_names(self)
+        if self.transaction is not None:
+            self.transaction.check_parts(self.namespace)
+
 
 @dataclass(frozen=True, slots=True)
 class AgentsDeleteResult:
@@ -87,7 +93,7 @@ class AgentDeletionTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: DeleteAgents) -> Applied:
+def delete_agents(tables: Tables, command: DeleteAgents) -> Applied:
     """Apply the command.
 
     Raises:
@@ -202,3 +208,26 @@ def _add_agent_to_error(target: Target) -> Iterator[None]:
     except Refused as refused:
         refused.metadata.update(agent=target.agent, branch=MAIN)
         raise
+
+
+def _check_names(command: DeleteAgents) -> None:
+    checks.check_name("namespace", command.namespace)
+    checks.check_count("agents", len(command.agents), limits.DELETED_AGENTS)
+    checks.check_count("prefixes", len(command.prefixes), limits.DELETED_PREFIXES)
+    named = {each.agent for each in command.agents}
+    if len(named) < len(command.agents):
+        raise Invalid("the same agent is deleted twice", metadata={"field": "agent"})
+    for each in command.agents:
+        checks.check_name("agent", each.agent)
+    for prefix in command.prefixes:
+        if prefix or not command.is_batch:
+            checks.check_name("prefix", prefix)
+    if command.after:
+        checks.check_name("after", command.after)
+    for part in command.transaction.parts if command.transaction is not None else ():
+        agent = part.target.agent
+        if part.mutations and (agent in named or agent.startswith(command.prefixes)):
+            raise Invalid(
+                f"the transaction both appends to agent {agent!r} and deletes it",
+                metadata={"field": "agent", "agent": agent},
+            )

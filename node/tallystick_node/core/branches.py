@@ -11,17 +11,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
 
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, leases, limits, payloads, retention
+from tallystick_node.core.hashing import hash_log_event
 from tallystick_node.core.idempotency import check_unused_key, find_replayed, recall_deletion, remember_key
 from tallystick_node.core.logs import DeleteResult
 from tallystick_node.core.types import MAIN, Applied, LogRecord
 
 if TYPE_CHECKING:
     from tallystick_node.core.causality import Place
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Idempotency, Target
 
 
@@ -35,6 +36,12 @@ class Fork:
     at_seq: int | None = None
     idempotency: Idempotency | None = None
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_target(self.source)
+        checks.check_name("branch", self.branch)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +61,15 @@ class ForkTeam:
     actor: str = ""
     from_checkpoint: bool = False
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_name("namespace", self.namespace)
+        if self.prefix:
+            checks.check_name("prefix", self.prefix)
+        checks.check_name("source_branch", self.source_branch)
+        checks.check_name("branch", self.branch)
+
 
 @dataclass(frozen=True, slots=True)
 class DeleteBranch:
@@ -65,6 +81,13 @@ class DeleteBranch:
     expected_seq: int | None = None
     epoch: int = 0
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_target(self.target)
+        if self.target.branch == MAIN:
+            raise Invalid(f"branch {MAIN!r} can only be deleted with its agent", metadata={"field": "branch"})
 
 
 BranchCommand: TypeAlias = Fork | ForkTeam | DeleteBranch
@@ -82,6 +105,9 @@ class ForkedEvent(NamedTuple):
     hash: bytes
     parent: str
 
+    def digest(self) -> bytes:
+        return hash_log_event(b"forked", self, (self.parent.encode(), self.hash))
+
 
 class BranchDeletedEvent(NamedTuple):
     """A branch was deleted. `seq` is the last one of its log."""
@@ -91,6 +117,9 @@ class BranchDeletedEvent(NamedTuple):
     seq: int
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        return hash_log_event(b"branch deleted", self, ())
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,23 +167,7 @@ class BranchTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: BranchCommand) -> Applied:
-    """Apply one command.
-
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    match command:
-        case Fork():
-            return _fork(tables, command)
-        case ForkTeam():
-            return _fork_team(tables, command)
-        case DeleteBranch():
-            return _delete(tables, command)
-    assert_never(command)
-
-
-def _fork(tables: Tables, command: Fork) -> Applied:
+def fork(tables: Tables, command: Fork) -> Applied:
     known = _recall(tables, command.source._replace(branch=command.branch), command)
     if known is not None:
         return Applied(ForkResult(known.position, (known,), replayed=True))
@@ -168,7 +181,7 @@ def _fork(tables: Tables, command: Fork) -> Applied:
     return Applied(ForkResult(forked.position, (forked,)), (forked,))
 
 
-def _fork_team(tables: Tables, command: ForkTeam) -> Applied:
+def fork_team(tables: Tables, command: ForkTeam) -> Applied:
     points = _points(tables, command)
     known = [_recall(tables, log.target._replace(branch=command.branch), command) for log, _ in points]
     replayed = tuple([event for event in known if event is not None])
@@ -178,6 +191,31 @@ def _fork_team(tables: Tables, command: ForkTeam) -> Applied:
         _check_free(tables, log, command.branch)
     forked = tuple([_begin(tables, log, seq, command) for log, seq in points])
     return Applied(ForkResult(forked[-1].position, forked), forked)
+
+
+def delete_branch(tables: Tables, command: DeleteBranch) -> Applied:
+    known = recall_deletion(tables, command.target, command.idempotency, BranchDeletedEvent)
+    if known is not None:
+        return Applied(DeleteResult(known.position, known.seq, known.time_unix_ms, replayed=True))
+    log = checks.find_log(tables, command.target)
+    if not log.parent:
+        raise Invalid("the first branch of an agent can only be deleted with the agent", metadata={"field": "branch"})
+    check_unused_key(tables, log, command.idempotency)
+    leases.check_epoch(tables, command.target, command.epoch)
+    checks.check_expected_seq(command.expected_seq, log.seq)
+    child = tables.branches.child(log)
+    if child is not None:
+        raise Conflict(
+            f"branch {child.target.branch!r} starts from branch {command.target.branch!r}",
+            reason=Reason.BRANCH_IN_USE,
+            metadata={"agent": command.target.agent, "branch": child.target.branch},
+        )
+    ended = leases.end_lease_of_branch(tables, command)
+    payloads.remove_references_of_log(tables, command.target, log.number, command.time_unix_ms)
+    time_unix_ms = max(log.time_unix_ms, command.time_unix_ms)
+    deleted = BranchDeletedEvent(tables.position + 1, command.target, log.seq, time_unix_ms, command.actor)
+    tables.delete_branch(log, deleted, command.idempotency)
+    return Applied(DeleteResult(deleted.position, deleted.seq, deleted.time_unix_ms), (*ended, deleted))
 
 
 def _points(tables: Tables, command: ForkTeam) -> list[tuple[LogRecord, int]]:
@@ -297,28 +335,3 @@ def _begin(tables: Tables, source: LogRecord, seq: int, command: Fork | ForkTeam
     if lone is not None:
         retention.reset_to(tables, log, lone, forked.position)
     return forked
-
-
-def _delete(tables: Tables, command: DeleteBranch) -> Applied:
-    known = recall_deletion(tables, command.target, command.idempotency, BranchDeletedEvent)
-    if known is not None:
-        return Applied(DeleteResult(known.position, known.seq, known.time_unix_ms, replayed=True))
-    log = checks.find_log(tables, command.target)
-    if not log.parent:
-        raise Invalid("the first branch of an agent can only be deleted with the agent", metadata={"field": "branch"})
-    check_unused_key(tables, log, command.idempotency)
-    leases.check_epoch(tables, command.target, command.epoch)
-    checks.check_expected_seq(command.expected_seq, log.seq)
-    child = tables.branches.child(log)
-    if child is not None:
-        raise Conflict(
-            f"branch {child.target.branch!r} starts from branch {command.target.branch!r}",
-            reason=Reason.BRANCH_IN_USE,
-            metadata={"agent": command.target.agent, "branch": child.target.branch},
-        )
-    ended = leases.end_lease_of_branch(tables, command)
-    payloads.remove_references_of_log(tables, command.target, log.number, command.time_unix_ms)
-    time_unix_ms = max(log.time_unix_ms, command.time_unix_ms)
-    deleted = BranchDeletedEvent(tables.position + 1, command.target, log.seq, time_unix_ms, command.actor)
-    tables.delete_branch(log, deleted, command.idempotency)
-    return Applied(DeleteResult(deleted.position, deleted.seq, deleted.time_unix_ms), (*ended, deleted))

@@ -17,7 +17,7 @@ from tallystick_node.core.types import Target
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import MutationEvent
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord, Mutation
 
 

@@ -13,14 +13,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from tallystick.errors import Invalid
-from tallystick_node.core import checks, leases, payloads
+from tallystick_node.core import checks, leases, limits, payloads
+from tallystick_node.core.hashing import hash_log_event, pack_u64
 from tallystick_node.core.idempotency import add_receipt, find_receipt, receipt_name
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import Applied
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import CheckpointEvent
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Idempotency, LogRecord, Target
 
 
@@ -37,6 +38,14 @@ class DeleteCheckpoints:
     epoch: int = 0
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_target(self.target)
+        checks.check_count("names", len(self.names), limits.DELETED_CHECKPOINTS)
+        for name in self.names:
+            checks.check_name("name", name)
+
 
 class CheckpointDeletedEvent(NamedTuple):
     """The checkpoint at `seq` was deleted; `taken` is the position at which it was taken."""
@@ -48,6 +57,9 @@ class CheckpointDeletedEvent(NamedTuple):
     actor: str
     name: str
     taken: int
+
+    def digest(self) -> bytes:
+        return hash_log_event(b"checkpoint deleted", self, (self.name.encode(), pack_u64(self.taken)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +98,7 @@ class CheckpointDeletionTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: DeleteCheckpoints) -> Applied:
+def delete_checkpoints(tables: Tables, command: DeleteCheckpoints) -> Applied:
     """Apply the command.
 
     Raises:

@@ -7,6 +7,7 @@ applied, in this order: idempotency key (`idempotency.py`), lease epoch (`leases
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
@@ -15,7 +16,7 @@ from tallystick_node.core.json_values import parse_json
 from tallystick_node.core.types import MAIN, Idempotency, Target
 
 if TYPE_CHECKING:
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{limits.NAME_CHARS - 1}}}")
@@ -72,6 +73,18 @@ def check_target(target: Target) -> None:
     check_name("namespace", target.namespace)
     check_name("agent", target.agent)
     check_name("branch", target.branch)
+
+
+def check_targets(targets: Sequence[Target], namespace: str) -> None:
+    """Raise `Invalid` unless these are valid names of different logs in this namespace."""
+    for target in targets:
+        check_target(target)
+        if target.namespace != namespace:
+            raise Invalid(
+                f"{target.namespace!r} and {namespace!r} are different namespaces", metadata={"field": "namespace"}
+            )
+    if len(set(targets)) < len(targets):
+        raise Invalid("the same log is named twice", metadata={"field": "agent"})
 
 
 def check_actor(actor: str) -> None:

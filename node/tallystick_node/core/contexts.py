@@ -12,17 +12,18 @@ from __future__ import annotations
 import enum
 import hashlib
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple, Protocol, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
-from tallystick_node.core import limits
-from tallystick_node.core.hashing import hash_parts
+from tallystick_node.core import checks, limits
+from tallystick_node.core.hashing import hash_parts, pack_u32, pack_u64
 from tallystick_node.core.types import Applied
 
 if TYPE_CHECKING:
-    from tallystick_node.core.state_machine import ContextCommand
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Target
+
+GUID_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,11 @@ class CreateContext:
     seed: bytes = b""
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        check_context_name(self.namespace, self.name)
+        check_guid(self.guid)
+
 
 @dataclass(frozen=True, slots=True)
 class DeleteContext:
@@ -47,6 +53,12 @@ class DeleteContext:
     name: str
     guid: bytes = b""
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        check_context_name(self.namespace, self.name)
+        if self.guid:
+            check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +71,10 @@ class ExtendContextSchema:
     schema: bytes
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        check_guid(self.guid)
+
 
 @dataclass(frozen=True, slots=True)
 class AllocateWriters:
@@ -69,6 +85,12 @@ class AllocateWriters:
     count: int
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_name("namespace", self.namespace)
+        if self.count < 1:
+            raise Invalid("count is 0", metadata={"field": "count"})
+
 
 @dataclass(frozen=True, slots=True)
 class SealContext:
@@ -78,6 +100,10 @@ class SealContext:
     guid: bytes
     epoch: int
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +120,10 @@ class StartEpoch:
     base: bytes = b""
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        check_guid(self.guid)
+
 
 @dataclass(frozen=True, slots=True)
 class SaveVersion:
@@ -109,6 +139,15 @@ class SaveVersion:
     target: Target | None = None
     checkpoint: str = ""
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        check_guid(self.guid)
+        checks.check_name("name", self.name)
+        if self.checkpoint:
+            checks.check_name("checkpoint", self.checkpoint)
+        if self.target is not None:
+            checks.check_target(self.target)
 
 
 class ContextChange(enum.IntEnum):
@@ -143,6 +182,11 @@ class ContextEvent(NamedTuple):
     hash: bytes
     version: str = ""
 
+    def digest(self) -> bytes:
+        words = (self.namespace.encode(), self.name.encode(), self.actor.encode(), self.version.encode())
+        head = b"context" + pack_u32(self.change) + pack_u64(self.epoch) + pack_u64(self.time_unix_ms)
+        return hash_parts(head, *words, self.guid, self.hash)
+
 
 @dataclass(frozen=True, slots=True)
 class WriterIdsEvent:
@@ -154,6 +198,10 @@ class WriterIdsEvent:
     count: int
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        head = b"writers" + pack_u64(self.first) + pack_u64(self.count) + pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), self.actor.encode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,31 +349,7 @@ class ContextTables(Protocol):
 FIRST_EPOCH = 1
 
 
-def decide(tables: Tables, command: ContextCommand) -> Applied:
-    """Apply one command.
-
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    match command:
-        case CreateContext():
-            return _create(tables, command)
-        case DeleteContext():
-            return _delete(tables, command)
-        case ExtendContextSchema():
-            return _extend_schema(tables, command)
-        case AllocateWriters():
-            return _allocate(tables, command)
-        case SealContext():
-            return _seal(tables, command)
-        case StartEpoch():
-            return _start_epoch(tables, command)
-        case SaveVersion():
-            return _save_version(tables, command)
-    assert_never(command)
-
-
-def _create(tables: Tables, command: CreateContext) -> Applied:
+def create_context(tables: Tables, command: CreateContext) -> Applied:
     contexts = tables.contexts
     if contexts.deletion(command.guid) is not None:
         raise not_found(command.namespace, command.name, command.guid)
@@ -364,7 +388,7 @@ def _create(tables: Tables, command: CreateContext) -> Applied:
     return _changed(tables, record, ContextChange.CREATED, command.actor, fingerprint)
 
 
-def _delete(tables: Tables, command: DeleteContext) -> Applied:
+def delete_context(tables: Tables, command: DeleteContext) -> Applied:
     contexts = tables.contexts
     record = contexts.named(command.namespace, command.name)
     if record is None or (command.guid and record.guid != command.guid):
@@ -381,7 +405,7 @@ def _delete(tables: Tables, command: DeleteContext) -> Applied:
     return Applied(ContextDeleteResult(event.position, record.guid), (event,))
 
 
-def _extend_schema(tables: Tables, command: ExtendContextSchema) -> Applied:
+def extend_context_schema(tables: Tables, command: ExtendContextSchema) -> Applied:
     record = _find(tables, command.guid)
     if record.schema != command.previous:
         return Applied(ContextResult(record.position, record, replayed=True))
@@ -391,7 +415,7 @@ def _extend_schema(tables: Tables, command: ExtendContextSchema) -> Applied:
     return _changed(tables, record, ContextChange.SCHEMA_EXTENDED, command.actor, digest)
 
 
-def _allocate(tables: Tables, command: AllocateWriters) -> Applied:
+def allocate_writers(tables: Tables, command: AllocateWriters) -> Applied:
     first = tables.contexts.next_writer()
     if command.count < 1 or first + command.count - 1 > limits.LAST_WRITER:
         raise QuotaExceeded(
@@ -407,7 +431,7 @@ def _allocate(tables: Tables, command: AllocateWriters) -> Applied:
     return Applied(WriterIdsResult(event.position, first, command.count), (event,))
 
 
-def _seal(tables: Tables, command: SealContext) -> Applied:
+def seal_context(tables: Tables, command: SealContext) -> Applied:
     record = _find(tables, command.guid)
     _check_epoch(record, command.epoch)
     if record.is_sealed:
@@ -418,7 +442,7 @@ def _seal(tables: Tables, command: SealContext) -> Applied:
     return _changed(tables, record, ContextChange.SEALED, command.actor, b"")
 
 
-def _start_epoch(tables: Tables, command: StartEpoch) -> Applied:
+def start_epoch(tables: Tables, command: StartEpoch) -> Applied:
     record = _find(tables, command.guid)
     contexts = tables.contexts
     if command.base and not record.is_sealed and command.epoch == record.epoch > FIRST_EPOCH:
@@ -440,7 +464,7 @@ def _start_epoch(tables: Tables, command: StartEpoch) -> Applied:
     return _changed(tables, record, ContextChange.EPOCH_STARTED, command.actor, hashlib.sha256(command.base).digest())
 
 
-def _save_version(tables: Tables, command: SaveVersion) -> Applied:
+def save_version(tables: Tables, command: SaveVersion) -> Applied:
     record = _find(tables, command.guid)
     digest = hashlib.sha256(command.content).digest()
     known = tables.contexts.version(record.guid, command.name)
@@ -472,6 +496,18 @@ def _save_version(tables: Tables, command: SaveVersion) -> Applied:
     event = _event(tables, record, ContextChange.VERSION_SAVED, command.actor, _hash_version(version), version.name)
     tables.add_event(event)
     return Applied(VersionResult(event.position, version), (event,))
+
+
+def check_guid(guid: bytes) -> None:
+    """Raise `Invalid` unless the guid has 16 bytes."""
+    if len(guid) != GUID_BYTES:
+        raise Invalid(f"guid has {len(guid)} bytes, not {GUID_BYTES}", metadata={"field": "guid"})
+
+
+def check_context_name(namespace: str, name: str) -> None:
+    """Raise `Invalid` (`INVALID_NAME`) unless both names are valid."""
+    checks.check_name("namespace", namespace)
+    checks.check_name("context", name)
 
 
 def _hash_version(version: VersionRecord) -> bytes:

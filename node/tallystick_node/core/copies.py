@@ -25,8 +25,7 @@ from tallystick_node.core.types import Applied, LogRecord, Target
 
 if TYPE_CHECKING:
     from tallystick_node.core.schemas import StateSchema
-    from tallystick_node.core.state_machine import Event
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import Idempotency
 
 EventT = TypeVar("EventT", bound=MutationEvent | CheckpointEvent)
@@ -42,6 +41,12 @@ class CopyAgent:
     idempotency: Idempotency | None = None
     expected_seq: int | None = None
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_target(self.target)
+        checks.check_name("name", self.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +107,7 @@ class CopyTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: CopyAgent) -> Applied:
+def copy_agent(tables: Tables, command: CopyAgent) -> Applied:
     """Apply the command.
 
     Raises:

@@ -25,8 +25,7 @@ from tallystick_node.core.teams import DeleteTeamCheckpoint
 from tallystick_node.core.types import MAIN, Applied, Idempotency, LogRecord, Target
 
 if TYPE_CHECKING:
-    from tallystick_node.core.state_machine import Event
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Event, Tables
 
 _ERASED_UNIX_MS: Final = 0
 
@@ -45,6 +44,12 @@ class EraseAgent:
     epoch: int = 0
     actor: str = ""
     keeps_keys: bool = False
+
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_name("questions", self.questions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +114,7 @@ class ErasureTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: EraseAgent) -> Applied:
+def erase_agent(tables: Tables, command: EraseAgent) -> Applied:
     """Apply the command.
 
     Raises:
@@ -159,7 +164,8 @@ def _delete(tables: Tables, command: EraseAgent, key: Idempotency) -> list[Event
     own, uploads = tables.erasures.payloads(command), _Uploads(tables, command)
     events: list[Event] = []
     for name in tables.erasures.team_checkpoints(command, is_alone=True):
-        events += teams.decide(tables, DeleteTeamCheckpoint(now_unix_ms, namespace, name, actor=command.actor)).events
+        deletion = DeleteTeamCheckpoint(now_unix_ms, namespace, name, actor=command.actor)
+        events += teams.delete_team_checkpoint(tables, deletion).events
     for target in [*_questions(tables, command), command.target]:
         if (log := tables.log(target)) is not None:
             events += remove_agent(tables, DeleteAgent(now_unix_ms, target, key, actor=command.actor), log)
@@ -207,7 +213,7 @@ def _collect(tables: Tables, command: EraseAgent) -> Sequence[Event]:
     """Remove marked payloads. There is always an event, so that the erasure has a position and is in the digest."""
     namespace, now_unix_ms = command.target.namespace, command.time_unix_ms
     collect = CollectPayloads(now_unix_ms, namespace, _ERASED_UNIX_MS + 1, limits.COLLECTED_AT_ONCE)
-    if events := payloads.decide(tables, collect).events:
+    if events := payloads.collect_payloads(tables, collect).events:
         return events
     event = PayloadsCollectedEvent(tables.position + 1, namespace, hashlib.sha256().digest(), 0, 0, now_unix_ms)
     tables.add_event(event)

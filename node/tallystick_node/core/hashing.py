@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import AgentEvent
 
-
 NO_HASH: Final = b""
 """The hash at seq 0."""
 
@@ -36,6 +35,7 @@ def hash_parts(head: bytes, *parts: bytes) -> bytes:
     return running.digest()
 
 
-def hash_packed(kind: bytes, event: AgentEvent, parts: tuple[bytes, ...]) -> bytes:
+def hash_log_event(kind: bytes, event: AgentEvent, parts: tuple[bytes, ...]) -> bytes:
+    """Return the hash of the fields that all events of logs have, and of `parts`."""
     names = tuple(name.encode() for name in (*event.target, event.actor))
     return hash_parts(kind + _pack_mutation(event.seq, event.time_unix_ms, 0), *names, *parts)

@@ -21,8 +21,7 @@ from tallystick_node.core.types import MAIN, LogRecord, RememberedKey
 if TYPE_CHECKING:
     from tallystick_node.core.branches import BranchDeletedEvent
     from tallystick_node.core.logs import DeletedEvent
-    from tallystick_node.core.state_machine import Event
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import Idempotency, Target
 
 EventT = TypeVar("EventT", bound="Event")

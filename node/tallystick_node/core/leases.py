@@ -12,16 +12,17 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
-from tallystick.errors import Conflict, QuotaExceeded, Reason, StaleOwner
-from tallystick_node.core import limits
+from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason, StaleOwner
+from tallystick_node.core import checks, limits
+from tallystick_node.core.hashing import hash_parts, pack_u32, pack_u64
 from tallystick_node.core.types import Applied
 
 if TYPE_CHECKING:
     from tallystick_node.core.branches import DeleteBranch
     from tallystick_node.core.logs import DeleteAgent
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Target
 
 
@@ -39,6 +40,19 @@ class AcquireLease:
     actor: str = ""
     seen_epoch: int = 0
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_bytes("holder", self.holder.encode(), limits.HOLDER_BYTES)
+        if not self.holder:
+            raise Invalid("the holder is empty", metadata={"field": "holder"})
+        checks.check_number("ttl_ms", self.ttl_ms, limits.LEASE_TTL_MAX_MS)
+        if self.ttl_ms < limits.LEASE_TTL_MIN_MS:
+            raise Invalid(
+                f"ttl_ms is {self.ttl_ms}; the minimum is {limits.LEASE_TTL_MIN_MS}",
+                metadata={"field": "ttl_ms", "limit": str(limits.LEASE_TTL_MIN_MS)},
+            )
+
 
 @dataclass(frozen=True, slots=True)
 class RenewLease:
@@ -47,6 +61,9 @@ class RenewLease:
     time_unix_ms: int
     target: Target
     epoch: int
+
+    def check(self) -> None:
+        checks.check_target(self.target)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +76,10 @@ class ReleaseLease:
     actor: str = ""
     is_done: bool = False
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+
 
 @dataclass(frozen=True, slots=True)
 class ExpireLease:
@@ -68,6 +89,9 @@ class ExpireLease:
     target: Target
     epoch: int
     mark: int
+
+    def check(self) -> None:
+        checks.check_target(self.target)
 
 
 LeaseCommand: TypeAlias = AcquireLease | RenewLease | ReleaseLease | ExpireLease
@@ -95,6 +119,11 @@ class LeaseEvent(NamedTuple):
     ttl_ms: int
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        lease = b"lease" + pack_u32(self.change) + pack_u64(self.epoch) + pack_u64(self.ttl_ms)
+        names = (*self.target, self.holder, self.actor)
+        return hash_parts(lease + pack_u64(self.time_unix_ms), *(name.encode() for name in names))
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,22 +192,62 @@ NO_LEASE: Final = 0
 """The epoch of a write without a lease."""
 
 
-def decide(tables: Tables, command: LeaseCommand) -> Applied:
-    """Apply one command.
+def acquire_lease(tables: Tables, command: AcquireLease) -> Applied:
+    lease = tables.leases.lease(command.target)
+    if lease is not None and lease.is_held:
+        if lease.holder != command.holder:
+            raise _held(tables, lease)
+        return _renewed(tables, lease, replayed=True)
+    if lease is not None and lease.change is LeaseChange.DONE and 0 < command.seen_epoch <= lease.epoch:
+        raise Conflict(
+            f"{lease.holder!r} was done with agent {lease.target.agent!r} under the lease with epoch {lease.epoch}",
+            reason=Reason.LEASE_DONE,
+            metadata={"holder": lease.holder, "epoch": str(lease.epoch)},
+        )
+    if tables.leases.held_count >= limits.LEASES_HELD:
+        raise QuotaExceeded(
+            f"already {limits.LEASES_HELD} leases are held, the maximum",
+            reason=Reason.LEASE_QUOTA,
+            metadata={"limit": str(limits.LEASES_HELD)},
+        )
+    begun = LeaseRecord(
+        target=command.target,
+        epoch=max(lease.epoch if lease is not None else 0, tables.leases.epoch_floor) + 1,
+        holder=command.holder,
+        ttl_ms=command.ttl_ms,
+        change=LeaseChange.ACQUIRED,
+        mark=0,
+        acquired_unix_ms=max(command.time_unix_ms, lease.changed_unix_ms if lease is not None else 0),
+        changed_unix_ms=lease.changed_unix_ms if lease is not None else 0,
+        position=0,
+    )
+    return _changed(*_change(tables, begun, LeaseChange.ACQUIRED, command.time_unix_ms, command.actor))
 
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    match command:
-        case AcquireLease():
-            return _acquire(tables, command)
-        case RenewLease():
-            return _renew(tables, command)
-        case ReleaseLease():
-            return _release(tables, command)
-        case ExpireLease():
-            return _expire(tables, command)
-    assert_never(command)
+
+def renew_lease(tables: Tables, command: RenewLease) -> Applied:
+    lease = tables.leases.lease(command.target)
+    if lease is None or not lease.is_held or lease.epoch != command.epoch:
+        raise _stale(command.target, lease, command.epoch)
+    return _renewed(tables, lease)
+
+
+def release_lease(tables: Tables, command: ReleaseLease) -> Applied:
+    lease = tables.leases.lease(command.target)
+    if lease is None or lease.epoch != command.epoch or lease.change is LeaseChange.EXPIRED:
+        raise _stale(command.target, lease, command.epoch)
+    if not lease.is_held:
+        return Applied(LeaseResult(lease.position, lease, replayed=True))
+    change = LeaseChange.DONE if command.is_done else LeaseChange.RELEASED
+    return _changed(*_change(tables, lease, change, command.time_unix_ms, command.actor))
+
+
+def expire_lease(tables: Tables, command: ExpireLease) -> Applied:
+    lease = tables.leases.lease(command.target)
+    if lease is None:
+        raise _stale(command.target, lease, command.epoch)
+    if not lease.is_held or (lease.epoch, lease.mark) != (command.epoch, command.mark):
+        return Applied(LeaseResult(lease.position, lease, replayed=True))
+    return _changed(*_change(tables, lease, LeaseChange.EXPIRED, command.time_unix_ms, lease.holder))
 
 
 def check_epoch(tables: Tables, target: Target, epoch: int) -> None:
@@ -211,68 +280,10 @@ def end_lease_of_branch(tables: Tables, command: DeleteBranch) -> tuple[LeaseEve
     return (_change(tables, lease, LeaseChange.RELEASED, command.time_unix_ms, command.actor)[1],)
 
 
-def _acquire(tables: Tables, command: AcquireLease) -> Applied:
-    lease = tables.leases.lease(command.target)
-    if lease is not None and lease.is_held:
-        if lease.holder != command.holder:
-            raise _held(tables, lease)
-        return _renewed(tables, lease, replayed=True)
-    if lease is not None and lease.change is LeaseChange.DONE and 0 < command.seen_epoch <= lease.epoch:
-        raise Conflict(
-            f"{lease.holder!r} was done with agent {lease.target.agent!r} under the lease with epoch {lease.epoch}",
-            reason=Reason.LEASE_DONE,
-            metadata={"holder": lease.holder, "epoch": str(lease.epoch)},
-        )
-    if tables.leases.held_count >= limits.LEASES_HELD:
-        raise QuotaExceeded(
-            f"already {limits.LEASES_HELD} leases are held, the maximum",
-            reason=Reason.LEASE_QUOTA,
-            metadata={"limit": str(limits.LEASES_HELD)},
-        )
-    begun = LeaseRecord(
-        target=command.target,
-        epoch=max(lease.epoch if lease is not None else 0, tables.leases.epoch_floor) + 1,
-        holder=command.holder,
-        ttl_ms=command.ttl_ms,
-        change=LeaseChange.ACQUIRED,
-        mark=0,
-        acquired_unix_ms=max(command.time_unix_ms, lease.changed_unix_ms if lease is not None else 0),
-        changed_unix_ms=lease.changed_unix_ms if lease is not None else 0,
-        position=0,
-    )
-    return _changed(*_change(tables, begun, LeaseChange.ACQUIRED, command.time_unix_ms, command.actor))
-
-
-def _renew(tables: Tables, command: RenewLease) -> Applied:
-    lease = tables.leases.lease(command.target)
-    if lease is None or not lease.is_held or lease.epoch != command.epoch:
-        raise _stale(command.target, lease, command.epoch)
-    return _renewed(tables, lease)
-
-
 def _renewed(tables: Tables, lease: LeaseRecord, *, replayed: bool = False) -> Applied:
     lease = replace(lease, mark=lease.mark + 1)
     tables.leases.save(lease)
     return Applied(LeaseResult(lease.position, lease, replayed))
-
-
-def _release(tables: Tables, command: ReleaseLease) -> Applied:
-    lease = tables.leases.lease(command.target)
-    if lease is None or lease.epoch != command.epoch or lease.change is LeaseChange.EXPIRED:
-        raise _stale(command.target, lease, command.epoch)
-    if not lease.is_held:
-        return Applied(LeaseResult(lease.position, lease, replayed=True))
-    change = LeaseChange.DONE if command.is_done else LeaseChange.RELEASED
-    return _changed(*_change(tables, lease, change, command.time_unix_ms, command.actor))
-
-
-def _expire(tables: Tables, command: ExpireLease) -> Applied:
-    lease = tables.leases.lease(command.target)
-    if lease is None:
-        raise _stale(command.target, lease, command.epoch)
-    if not lease.is_held or (lease.epoch, lease.mark) != (command.epoch, command.mark):
-        return Applied(LeaseResult(lease.position, lease, replayed=True))
-    return _changed(*_change(tables, lease, LeaseChange.EXPIRED, command.time_unix_ms, lease.holder))
 
 
 def _changed(lease: LeaseRecord, event: LeaseEvent) -> Applied:

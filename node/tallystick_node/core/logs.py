@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from tallystick.errors import Invalid, QuotaExceeded, Refused
 from tallystick_node.core import checks, leases, limits, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
-from tallystick_node.core.hashing import hash_mutation
+from tallystick_node.core.hashing import hash_log_event, hash_mutation, pack_u64
 from tallystick_node.core.idempotency import (
     check_unused_key,
     find_replayed,
@@ -31,7 +31,7 @@ from tallystick_node.core.types import Applied, LogRecord, OperationKind, Rememb
 
 if TYPE_CHECKING:
     from tallystick_node.core.leases import LeaseEvent
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Idempotency, Mutation, Operation, Target
 
 
@@ -58,6 +58,11 @@ class Append:
     head: bytes | None = None
     checkpoint: Checkpoint | None = None
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
@@ -83,6 +88,15 @@ class Checkpoint:
     payloads: tuple[bytes, ...] = ()
     observed: bytes = b""
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        checks.check_name("name", self.name)
+        checks.check_number("step", self.step, limits.STEP_MAX)
+        checks.check_metadata("metadata", self.metadata, dict)
+        checks.check_metadata("pending_calls", self.pending_calls, list)
+
 
 @dataclass(frozen=True, slots=True)
 class DeleteAgent:
@@ -95,6 +109,15 @@ class DeleteAgent:
     actor: str = ""
     epoch: int = 0
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+
+
+AgentCommand: TypeAlias = Append | Checkpoint | DeleteAgent
+"""Commands on one agent's log. A retry is recognized by its idempotency key."""
+
 
 class MutationEvent(NamedTuple):
     """A committed mutation. `raw` is the serialized message, `hash` chains it to the previous mutation."""
@@ -106,6 +129,9 @@ class MutationEvent(NamedTuple):
     actor: str
     hash: bytes
     raw: bytes
+
+    def digest(self) -> bytes:
+        return self.hash
 
 
 class CheckpointEvent(NamedTuple):
@@ -127,6 +153,11 @@ class CheckpointEvent(NamedTuple):
     state_digest: bytes
     observed: bytes = b""
 
+    def digest(self) -> bytes:
+        parts = (self.name.encode(), self.metadata, self.pending_calls, self.state_digest, self.hash)
+        read = (self.observed,) if self.observed else ()  # older nodes do not hash this field
+        return hash_log_event(b"checkpoint", self, (pack_u64(self.step), *parts, *read))
+
 
 class DeletedEvent(NamedTuple):
     """An agent was deleted. `seq` is the last one of its log."""
@@ -136,6 +167,9 @@ class DeletedEvent(NamedTuple):
     seq: int
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        return hash_log_event(b"deleted", self, ())
 
 
 class AppendResult(NamedTuple):
@@ -170,6 +204,81 @@ class DeleteResult:
     last_seq: int
     time_unix_ms: int
     replayed: bool = False
+
+
+def append(tables: Tables, command: Append) -> Applied:
+    log = tables.log(command.target)
+    is_new = log is None
+    log = log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
+    known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
+    known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
+    if known is not None:
+        return Applied(_replay_append(command, *known))
+    schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
+    leases.check_epoch(tables, command.target, command.epoch)
+    checks.check_expected_seq(command.expected_seq, log.seq)
+    if not command.mutations:
+        raise Invalid("an append needs at least one mutation", metadata={"field": "mutations"})
+    payloads.check_mutations(tables, command.target.namespace, command.mutations)
+    if command.checkpoint is not None:
+        checks.check_checkpoint_is_new(tables, log, command.checkpoint.name)
+        payloads.check(tables, command.target.namespace, command.checkpoint.payloads, {})
+    new_versions = schemas.find_version_changes(tables, log, command.mutations)
+    document = EditableState.empty() if is_new else tables.document(log)
+    try:
+        stored = apply_mutations(document, command.mutations)
+    except Refused:
+        document.rollback()
+        raise
+    document.commit()
+    if stored is not command.mutations:
+        command = replace(command, mutations=stored)
+    key = command.idempotency
+    if key is not None and _is_plain(log, command, new_versions):
+        return _store_plain(tables, log, command, key, document)
+    events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, command.mutations)
+    last = events[-1]
+    keyed = last.position if command.checkpoint is None else last.position + 1
+    log = remember_key(tables, log, command.idempotency, keyed, len(events))
+    tables.add_mutations(log.number, events)
+    record_observations(tables, log, command.mutations, events)
+    record_merges(tables, log, command.mutations, events)
+    schemas.save_version_changes(tables, log.number, new_versions)
+    log = next_log_record(log, last, command.mutations, document)
+    tables.save_log(log, document)
+    payloads.add_mutation_references(tables, log.number, events, command.mutations)
+    appended = append_result(last, len(events))
+    if command.checkpoint is None:
+        return Applied(appended, tuple(events))
+    taken = _add_checkpoint(tables, log, command.checkpoint, document)
+    return Applied(appended._replace(checkpoint=taken), (*events, taken))
+
+
+def take_checkpoint(tables: Tables, command: Checkpoint) -> Applied:
+    log = checks.find_log(tables, command.target)
+    known = find_replayed(tables, log, command.idempotency, CheckpointEvent)
+    if known is not None:
+        event, _ = known
+        return Applied(CheckpointResult(event.position, event, replayed=True))
+    leases.check_epoch(tables, command.target, command.epoch)
+    checks.check_checkpoint_is_new(tables, log, command.name)
+    checks.check_expected_seq(command.expected_seq, log.seq)
+    payloads.check(tables, command.target.namespace, command.payloads, {})
+    taken = _add_checkpoint(tables, log, command, tables.document(log))
+    return Applied(CheckpointResult(taken.position, taken), (taken,))
+
+
+def delete_agent(tables: Tables, command: DeleteAgent) -> Applied:
+    known = recall_deletion(tables, command.target, command.idempotency, DeletedEvent)
+    if known is not None:
+        return Applied(DeleteResult(known.position, known.seq, known.time_unix_ms, replayed=True))
+    log = checks.find_log(tables, command.target)
+    checks.check_is_agent(log)
+    check_unused_key(tables, log, command.idempotency)
+    leases.check_epoch(tables, command.target, command.epoch)
+    checks.check_expected_seq(command.expected_seq, log.seq)
+    events = remove_agent(tables, command, log)
+    return Applied(DeleteResult(events[-1].position, log.seq, events[-1].time_unix_ms), events)
 
 
 def apply_mutations(document: EditableState, mutations: tuple[Mutation, ...]) -> tuple[Mutation, ...]:
@@ -251,54 +360,6 @@ def append_result(last: MutationEvent, mutations: int, *, replayed: bool = False
     return AppendResult(last.position, first_seq, last.seq, last.hash, last.time_unix_ms, replayed)
 
 
-def _append(tables: Tables, command: Append) -> Applied:
-    log = tables.log(command.target)
-    is_new = log is None
-    log = log or new_log(tables, command.target, command.idempotency, command.time_unix_ms)
-    known: tuple[MutationEvent | CheckpointEvent, RememberedKey] | None
-    known = find_replayed(tables, log, command.idempotency, MutationEvent, CheckpointEvent)
-    if known is not None:
-        return Applied(_replay_append(command, *known))
-    schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
-    leases.check_epoch(tables, command.target, command.epoch)
-    checks.check_expected_seq(command.expected_seq, log.seq)
-    if not command.mutations:
-        raise Invalid("an append needs at least one mutation", metadata={"field": "mutations"})
-    payloads.check_mutations(tables, command.target.namespace, command.mutations)
-    if command.checkpoint is not None:
-        checks.check_checkpoint_is_new(tables, log, command.checkpoint.name)
-        payloads.check(tables, command.target.namespace, command.checkpoint.payloads, {})
-    rising = schemas.find_version_changes(tables, log, command.mutations)
-    document = EditableState.empty() if is_new else tables.document(log)
-    try:
-        stored = apply_mutations(document, command.mutations)
-    except Refused:
-        document.rollback()
-        raise
-    document.commit()
-    if stored is not command.mutations:
-        command = replace(command, mutations=stored)
-    key = command.idempotency
-    if key is not None and _is_plain(log, command, rising):
-        return _store_plain(tables, log, command, key, document)
-    events = chain_mutations(log, tables.position, command.time_unix_ms, command.actor, command.mutations)
-    last = events[-1]
-    keyed = last.position if command.checkpoint is None else last.position + 1
-    log = remember_key(tables, log, command.idempotency, keyed, len(events))
-    tables.add_mutations(log.number, events)
-    record_observations(tables, log, command.mutations, events)
-    record_merges(tables, log, command.mutations, events)
-    schemas.save_version_changes(tables, log.number, rising)
-    log = next_log_record(log, last, command.mutations, document)
-    tables.save_log(log, document)
-    payloads.add_mutation_references(tables, log.number, events, command.mutations)
-    appended = append_result(last, len(events))
-    if command.checkpoint is None:
-        return Applied(appended, tuple(events))
-    taken = _take_checkpoint(tables, log, command.checkpoint, document)
-    return Applied(appended._replace(checkpoint=taken), (*events, taken))
-
-
 def _replay_append(command: Append, event: MutationEvent | CheckpointEvent, known: RememberedKey) -> AppendResult:
     """Return the result of the first attempt. The key of an append with a checkpoint has the checkpoint's position.
 
@@ -324,15 +385,16 @@ def _replay_append(command: Append, event: MutationEvent | CheckpointEvent, know
     )
 
 
-def _is_plain(log: LogRecord, command: Append, rising: Sequence[object]) -> bool:
+def _is_plain(log: LogRecord, command: Append, new_versions: Sequence[object]) -> bool:
     """Return whether `_store_plain` may store an accepted append, as it may most of them.
 
-    `rising` are the new schema versions of the state.
+    `new_versions` are the changes of the state's schema version. A test fails for each field of the command or its
+    mutation that neither function names.
     """
     mutation = command.mutations[0]
     return (
         len(command.mutations) == 1
-        and not rising
+        and not new_versions
         and not mutation.payloads
         and not mutation.observed
         and mutation.merged is None
@@ -343,8 +405,9 @@ def _is_plain(log: LogRecord, command: Append, rising: Sequence[object]) -> bool
 
 
 def _store_plain(tables: Tables, log: LogRecord, command: Append, key: Idempotency, document: EditableState) -> Applied:
-    """Store one mutation with an idempotency key, and nothing else. This is the end of `_append` with fewer calls."""
-    target, raw = log.target, command.mutations[0].raw
+    """Store one mutation with an idempotency key, and nothing else. This is the end of `append` with fewer calls."""
+    mutation = command.mutations[0]
+    target, raw = log.target, mutation.raw
     seq, position, time_unix_ms = log.seq + 1, tables.position + 1, max(log.time_unix_ms, command.time_unix_ms)
     hash_ = hash_mutation(log.hash, seq, time_unix_ms, command.actor.encode(), raw)
     event = MutationEvent(position, target, seq, time_unix_ms, command.actor, hash_, raw)
@@ -371,21 +434,7 @@ def _store_plain(tables: Tables, log: LogRecord, command: Append, key: Idempoten
     return Applied(AppendResult(position, seq, seq, hash_, time_unix_ms), (event,))
 
 
-def _checkpoint(tables: Tables, command: Checkpoint) -> Applied:
-    log = checks.find_log(tables, command.target)
-    known = find_replayed(tables, log, command.idempotency, CheckpointEvent)
-    if known is not None:
-        event, _ = known
-        return Applied(CheckpointResult(event.position, event, replayed=True))
-    leases.check_epoch(tables, command.target, command.epoch)
-    checks.check_checkpoint_is_new(tables, log, command.name)
-    checks.check_expected_seq(command.expected_seq, log.seq)
-    payloads.check(tables, command.target.namespace, command.payloads, {})
-    taken = _take_checkpoint(tables, log, command, tables.document(log))
-    return Applied(CheckpointResult(taken.position, taken), (taken,))
-
-
-def _take_checkpoint(tables: Tables, log: LogRecord, command: Checkpoint, document: EditableState) -> CheckpointEvent:
+def _add_checkpoint(tables: Tables, log: LogRecord, command: Checkpoint, document: EditableState) -> CheckpointEvent:
     taken = CheckpointEvent(
         position=tables.position + 1,
         target=command.target,
@@ -406,19 +455,6 @@ def _take_checkpoint(tables: Tables, log: LogRecord, command: Checkpoint, docume
     tables.save_log(log, document)
     payloads.add_references(tables, command.target.namespace, log.number, taken.seq, command.payloads)
     return taken
-
-
-def _delete_agent(tables: Tables, command: DeleteAgent) -> Applied:
-    known = recall_deletion(tables, command.target, command.idempotency, DeletedEvent)
-    if known is not None:
-        return Applied(DeleteResult(known.position, known.seq, known.time_unix_ms, replayed=True))
-    log = checks.find_log(tables, command.target)
-    checks.check_is_agent(log)
-    check_unused_key(tables, log, command.idempotency)
-    leases.check_epoch(tables, command.target, command.epoch)
-    checks.check_expected_seq(command.expected_seq, log.seq)
-    events = remove_agent(tables, command, log)
-    return Applied(DeleteResult(events[-1].position, log.seq, events[-1].time_unix_ms), events)
 
 
 def remove_agent(tables: Tables, command: DeleteAgent, log: LogRecord) -> tuple[LeaseEvent | DeletedEvent, ...]:

@@ -22,17 +22,21 @@ import re
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
-from tallystick_node.core import limits
+from tallystick_node.core import checks, limits
+from tallystick_node.core.hashing import hash_parts, pack_u32, pack_u64
 from tallystick_node.core.json_values import JsonValue, load_json
 from tallystick_node.core.types import Applied
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import MutationEvent
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord, Mutation, Target
+
+HASH_BYTES: Final = 32
+"""Size of a payload id, and of the hash of a chunk."""
 
 _PREFIX: Final = b"tallystick payload 1\n"
 _CHUNK: Final = struct.Struct(">32sI")
@@ -63,6 +67,11 @@ class PutChunks:
     chunks: tuple[bytes, ...]
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_name("namespace", self.namespace)
+        checks.check_actor(self.actor)
+        _check_chunks(self.chunks)
+
 
 @dataclass(frozen=True, slots=True)
 class PutPayload:
@@ -72,6 +81,11 @@ class PutPayload:
     namespace: str
     manifest: bytes
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_name("namespace", self.namespace)
+        checks.check_actor(self.actor)
+        _check_manifest(self.manifest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +100,9 @@ class CollectPayloads:
     before_unix_ms: int
     limit: int
 
-
-PayloadCommand: TypeAlias = PutChunks | PutPayload | CollectPayloads
-"""Commands on payloads. A retry is recognized by its content."""
+    def check(self) -> None:
+        checks.check_name("namespace", self.namespace)
+        checks.check_number("limit", self.limit, limits.COLLECTED_AT_ONCE)
 
 
 class PayloadRecord(NamedTuple):
@@ -153,6 +167,10 @@ class PayloadEvent(NamedTuple):
     time_unix_ms: int
     actor: str
 
+    def digest(self) -> bytes:
+        head = b"payload" + pack_u32(self.change) + pack_u64(self.size_bytes) + pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), self.actor.encode(), self.hash)
+
 
 class PayloadsCollectedEvent(NamedTuple):
     """Unused payloads and chunks were removed. Watchers do not get this event.
@@ -167,6 +185,10 @@ class PayloadsCollectedEvent(NamedTuple):
     chunks: int
     time_unix_ms: int
     actor: str = ""
+
+    def digest(self) -> bytes:
+        head = b"collected" + pack_u64(self.payloads) + pack_u64(self.chunks) + pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), self.actor.encode(), self.hash)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,11 +215,6 @@ class CollectResult:
     payloads: int
     chunks: int
     replayed: bool = False
-
-
-AnyPayloadEvent: TypeAlias = PayloadEvent | PayloadsCollectedEvent
-
-PayloadOutcome: TypeAlias = ChunksResult | PayloadResult | CollectResult
 
 
 class PayloadTables(Protocol):
@@ -311,6 +328,13 @@ def may_name_payloads(text: bytes) -> bool:
     return (_WORD[0] in text and _WORD in text) or (_ESCAPE[0] in text and _ESCAPE in text)
 
 
+def check_hashes(field: str, hashes: Sequence[bytes], limit: int) -> None:
+    """Raise `Invalid` unless there are at most `limit` hashes, each with 32 bytes."""
+    _check_count(field, len(hashes), limit)
+    if any(len(each) != HASH_BYTES for each in hashes):
+        raise Invalid(f"{field}: a hash must have {HASH_BYTES} bytes", metadata={"field": field})
+
+
 def _named(value: JsonValue) -> Iterable[bytes]:
     stack = [value]
     while stack:
@@ -324,20 +348,95 @@ def _named(value: JsonValue) -> Iterable[bytes]:
             stack.extend(each)
 
 
-def decide(tables: Tables, command: PayloadCommand) -> Applied:
-    """Apply one command.
+def put_chunks(tables: Tables, command: PutChunks) -> Applied:
+    contents = {hashlib.sha256(chunk).digest(): chunk for chunk in command.chunks}
+    there = tables.payloads.chunks(command.namespace, contents)
+    new = [each for each in contents if each not in there]
+    more_bytes = sum(chunk_cost_bytes(len(contents[each])) for each in new)
+    _check_space(tables, command.namespace, more_bytes)
+    time_unix_ms = command.time_unix_ms
+    tables.payloads.save_chunks(
+        [chunk._replace(touched_unix_ms=max(chunk.touched_unix_ms, time_unix_ms)) for chunk in there.values()]
+    )
+    if not new:
+        return Applied(ChunksResult(tables.position, 0, replayed=True))
+    _count(tables, command.namespace, more_bytes)
+    for each in new:
+        tables.payloads.add_chunk(command.namespace, each, contents[each], time_unix_ms)
+    event = PayloadEvent(
+        position=tables.position + 1,
+        change=PayloadChange.CHUNKS_PUT,
+        namespace=command.namespace,
+        hash=hashlib.sha256(b"".join(new)).digest(),
+        chunks=len(new),
+        size_bytes=sum(len(contents[each]) for each in new),
+        time_unix_ms=time_unix_ms,
+        actor=command.actor,
+    )
+    tables.add_event(event)
+    return Applied(ChunksResult(event.position, len(new)), (event,))
 
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    match command:
-        case PutChunks():
-            return _put_chunks(tables, command)
-        case PutPayload():
-            return _put_payload(tables, command)
-        case CollectPayloads():
-            return _collect(tables, command)
-    assert_never(command)
+
+def put_payload(tables: Tables, command: PutPayload) -> Applied:
+    known = tables.payloads.payload(command.namespace, payload_id(command.manifest))
+    if known is not None:
+        touched = _touched(known, command.time_unix_ms)
+        tables.payloads.save(touched)
+        return Applied(PayloadResult(touched.position, touched, replayed=True))
+    refs = chunks_of(command.manifest)
+    size_bytes = _check_size(refs)
+    chunks = _chunks(tables, command.namespace, refs)
+    record = PayloadRecord(
+        position=tables.position + 1,
+        namespace=command.namespace,
+        id=payload_id(command.manifest),
+        size_bytes=size_bytes,
+        chunks=len(refs),
+        references=0,
+        created_unix_ms=command.time_unix_ms,
+        touched_unix_ms=command.time_unix_ms,
+        actor=command.actor,
+    )
+    cost_bytes = payload_cost_bytes(record)
+    _check_space(tables, command.namespace, cost_bytes)
+    _count(tables, command.namespace, cost_bytes)
+    tables.payloads.add(record, command.manifest)
+    tables.payloads.save_chunks([chunk._replace(holders=chunk.holders + 1) for chunk in chunks])
+    event = PayloadEvent(
+        position=record.position,
+        change=PayloadChange.PAYLOAD_PUT,
+        namespace=record.namespace,
+        hash=record.id,
+        chunks=record.chunks,
+        size_bytes=size_bytes,
+        time_unix_ms=record.created_unix_ms,
+        actor=command.actor,
+    )
+    tables.add_event(event)
+    return Applied(PayloadResult(record.position, record), (event,))
+
+
+def collect_payloads(tables: Tables, command: CollectPayloads) -> Applied:
+    payloads = _collectable(tables, command)
+    for record in payloads:
+        _remove(tables, record)
+    chunks = tables.payloads.unused_chunks(command.namespace, command.before_unix_ms, command.limit)
+    tables.payloads.remove_chunks(chunks)
+    if not payloads and not chunks:
+        return Applied(CollectResult(tables.position, 0, 0, replayed=True))
+    freed_bytes = sum(payload_cost_bytes(record) for record in payloads)
+    freed_bytes += sum(chunk_cost_bytes(chunk.size_bytes) for chunk in chunks)
+    _count(tables, command.namespace, -freed_bytes)
+    event = PayloadsCollectedEvent(
+        position=tables.position + 1,
+        namespace=command.namespace,
+        hash=hashlib.sha256(b"".join([*(each.id for each in payloads), *(each.hash for each in chunks)])).digest(),
+        payloads=len(payloads),
+        chunks=len(chunks),
+        time_unix_ms=command.time_unix_ms,
+    )
+    tables.add_event(event)
+    return Applied(CollectResult(event.position, len(payloads), len(chunks)), (event,))
 
 
 def check_mutations(tables: Tables, namespace: str, mutations: Sequence[Mutation]) -> None:
@@ -448,74 +547,6 @@ def _check_space(tables: Tables, namespace: str, more_bytes: int) -> None:
         )
 
 
-def _put_chunks(tables: Tables, command: PutChunks) -> Applied:
-    contents = {hashlib.sha256(chunk).digest(): chunk for chunk in command.chunks}
-    there = tables.payloads.chunks(command.namespace, contents)
-    new = [each for each in contents if each not in there]
-    more_bytes = sum(chunk_cost_bytes(len(contents[each])) for each in new)
-    _check_space(tables, command.namespace, more_bytes)
-    time_unix_ms = command.time_unix_ms
-    tables.payloads.save_chunks(
-        [chunk._replace(touched_unix_ms=max(chunk.touched_unix_ms, time_unix_ms)) for chunk in there.values()]
-    )
-    if not new:
-        return Applied(ChunksResult(tables.position, 0, replayed=True))
-    _count(tables, command.namespace, more_bytes)
-    for each in new:
-        tables.payloads.add_chunk(command.namespace, each, contents[each], time_unix_ms)
-    event = PayloadEvent(
-        position=tables.position + 1,
-        change=PayloadChange.CHUNKS_PUT,
-        namespace=command.namespace,
-        hash=hashlib.sha256(b"".join(new)).digest(),
-        chunks=len(new),
-        size_bytes=sum(len(contents[each]) for each in new),
-        time_unix_ms=time_unix_ms,
-        actor=command.actor,
-    )
-    tables.add_event(event)
-    return Applied(ChunksResult(event.position, len(new)), (event,))
-
-
-def _put_payload(tables: Tables, command: PutPayload) -> Applied:
-    known = tables.payloads.payload(command.namespace, payload_id(command.manifest))
-    if known is not None:
-        touched = _touched(known, command.time_unix_ms)
-        tables.payloads.save(touched)
-        return Applied(PayloadResult(touched.position, touched, replayed=True))
-    refs = chunks_of(command.manifest)
-    size_bytes = _check_size(refs)
-    chunks = _chunks(tables, command.namespace, refs)
-    record = PayloadRecord(
-        position=tables.position + 1,
-        namespace=command.namespace,
-        id=payload_id(command.manifest),
-        size_bytes=size_bytes,
-        chunks=len(refs),
-        references=0,
-        created_unix_ms=command.time_unix_ms,
-        touched_unix_ms=command.time_unix_ms,
-        actor=command.actor,
-    )
-    cost_bytes = payload_cost_bytes(record)
-    _check_space(tables, command.namespace, cost_bytes)
-    _count(tables, command.namespace, cost_bytes)
-    tables.payloads.add(record, command.manifest)
-    tables.payloads.save_chunks([chunk._replace(holders=chunk.holders + 1) for chunk in chunks])
-    event = PayloadEvent(
-        position=record.position,
-        change=PayloadChange.PAYLOAD_PUT,
-        namespace=record.namespace,
-        hash=record.id,
-        chunks=record.chunks,
-        size_bytes=size_bytes,
-        time_unix_ms=record.created_unix_ms,
-        actor=command.actor,
-    )
-    tables.add_event(event)
-    return Applied(PayloadResult(record.position, record), (event,))
-
-
 def _check_size(refs: Sequence[ChunkRef]) -> int:
     """Return the size of a payload, or raise `QuotaExceeded` if it is too large."""
     size_bytes = sum(ref.size_bytes for ref in refs)
@@ -558,29 +589,6 @@ def _wrong_size(ref: ChunkRef) -> Invalid:
     )
 
 
-def _collect(tables: Tables, command: CollectPayloads) -> Applied:
-    payloads = _collectable(tables, command)
-    for record in payloads:
-        _remove(tables, record)
-    chunks = tables.payloads.unused_chunks(command.namespace, command.before_unix_ms, command.limit)
-    tables.payloads.remove_chunks(chunks)
-    if not payloads and not chunks:
-        return Applied(CollectResult(tables.position, 0, 0, replayed=True))
-    freed_bytes = sum(payload_cost_bytes(record) for record in payloads)
-    freed_bytes += sum(chunk_cost_bytes(chunk.size_bytes) for chunk in chunks)
-    _count(tables, command.namespace, -freed_bytes)
-    event = PayloadsCollectedEvent(
-        position=tables.position + 1,
-        namespace=command.namespace,
-        hash=hashlib.sha256(b"".join([*(each.id for each in payloads), *(each.hash for each in chunks)])).digest(),
-        payloads=len(payloads),
-        chunks=len(chunks),
-        time_unix_ms=command.time_unix_ms,
-    )
-    tables.add_event(event)
-    return Applied(CollectResult(event.position, len(payloads), len(chunks)), (event,))
-
-
 def _collectable(tables: Tables, command: CollectPayloads) -> list[PayloadRecord]:
     """Return the payloads to remove. Their manifests together are limited to about the longest possible one."""
     taken: list[PayloadRecord] = []
@@ -599,3 +607,43 @@ def _remove(tables: Tables, record: PayloadRecord) -> None:
     found = tables.payloads.chunks(record.namespace, hashes)
     tables.payloads.save_chunks([chunk._replace(holders=chunk.holders - 1) for chunk in found.values()])
     tables.payloads.remove(record)
+
+
+def _check_chunks(chunks: Sequence[bytes]) -> None:
+    if not chunks:
+        raise Invalid("at least one chunk is required", metadata={"field": "chunks"})
+    _check_count("chunks", len(chunks), limits.PUT_CHUNKS)
+    for chunk in chunks:
+        checks.check_bytes("chunks", chunk, limits.CHUNK_BYTES)
+        if not chunk:
+            raise Invalid("a chunk is empty", metadata={"field": "chunks"})
+    total = sum(map(len, chunks))
+    if total > limits.PUT_CHUNKS_BYTES:
+        raise Invalid(
+            f"the chunks have {total} bytes; the limit of one request is {limits.PUT_CHUNKS_BYTES}",
+            reason=Reason.TOO_LARGE,
+            metadata={"field": "chunks", "limit": str(limits.PUT_CHUNKS_BYTES), "unit": "bytes"},
+        )
+
+
+def _check_manifest(manifest: bytes) -> None:
+    _check_count("manifest", len(manifest) // CHUNK_ENTRY_BYTES, limits.PAYLOAD_CHUNKS)
+    if len(manifest) % CHUNK_ENTRY_BYTES:
+        raise Invalid(
+            f"the manifest has {len(manifest)} bytes; it must have {CHUNK_ENTRY_BYTES} for each chunk",
+            metadata={"field": "manifest"},
+        )
+    if any(not 0 < chunk.size_bytes <= limits.CHUNK_BYTES for chunk in chunks_of(manifest)):
+        raise Invalid(
+            f"the manifest: a chunk must have 1 to {limits.CHUNK_BYTES} bytes",
+            metadata={"field": "manifest", "limit": str(limits.CHUNK_BYTES)},
+        )
+
+
+def _check_count(field: str, count: int, limit: int) -> None:
+    if count > limit:
+        raise Invalid(
+            f"{field}: {count}, the limit is {limit}",
+            reason=Reason.TOO_LARGE,
+            metadata={"field": field, "limit": str(limit), "unit": "items"},
+        )

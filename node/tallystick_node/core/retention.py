@@ -19,18 +19,21 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from tallystick.errors import Conflict
+from tallystick.errors import Conflict, Invalid
 from tallystick_node.core import checks, limits, payloads, runs
 from tallystick_node.core.checkpoint_deletions import release_unused_payloads, remove_checkpoints
+from tallystick_node.core.hashing import hash_log_event, hash_parts, pack_u64
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import Applied
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import CheckpointEvent
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord, Target
+
+_HASH_BYTES: Final = 32
 
 
 class RetentionPolicy(NamedTuple):
@@ -55,6 +58,14 @@ class SetRetention:
     policy: RetentionPolicy
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_name("namespace", self.namespace)
+        for limit in ("max_age_s", "max_mutations", "max_log_bytes"):
+            checks.check_number(limit, getattr(self.policy, limit), limits.RETENTION_MAX)
+        if self.policy.archive:
+            checks.check_name("archive", self.policy.archive)
+
 
 @dataclass(frozen=True, slots=True)
 class CompactLog:
@@ -75,6 +86,12 @@ class CompactLog:
     is_complete: bool = False
     archive: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_target(self.target)
+        if self.below_seq < 1 or len(self.hash) not in {0, _HASH_BYTES}:
+            raise Invalid("a compaction must name the mutation before it", metadata={"field": "below_seq"})
+
 
 @dataclass(frozen=True, slots=True)
 class PinCheckpoint:
@@ -86,9 +103,10 @@ class PinCheckpoint:
     is_pinned: bool
     actor: str = ""
 
-
-RetentionCommand: TypeAlias = SetRetention | CompactLog | PinCheckpoint
-"""Commands on retention. A retry is recognized by its content."""
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_target(self.target)
+        checks.check_name("name", self.name)
 
 
 class RetentionEvent(NamedTuple):
@@ -99,6 +117,12 @@ class RetentionEvent(NamedTuple):
     policy: RetentionPolicy
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        age_s, mutations, size_bytes, archive = self.policy
+        head = b"retention" + pack_u64(age_s) + pack_u64(mutations) + pack_u64(size_bytes)
+        head += pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), archive.encode(), self.actor.encode())
 
 
 class CompactedEvent(NamedTuple):
@@ -119,6 +143,10 @@ class CompactedEvent(NamedTuple):
     mutations: int
     checkpoints: int
 
+    def digest(self) -> bytes:
+        counts = pack_u64(self.mutations) + pack_u64(self.checkpoints)
+        return hash_log_event(b"compacted", self, (self.hash, self.state_digest, counts))
+
 
 class PinnedEvent(NamedTuple):
     """A checkpoint was pinned or unpinned. `target` is the log in which it was taken."""
@@ -130,6 +158,9 @@ class PinnedEvent(NamedTuple):
     actor: str
     name: str
     is_pinned: bool
+
+    def digest(self) -> bytes:
+        return hash_log_event(b"pinned" if self.is_pinned else b"unpinned", self, (self.name.encode(),))
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,9 +256,6 @@ class PinResult:
     seq: int
     is_pinned: bool
     replayed: bool = False
-
-
-RetentionOutcome: TypeAlias = RetentionResult | CompactResult | PinResult
 
 
 class RetentionTables(Protocol):
@@ -340,20 +368,75 @@ class RetentionTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: RetentionCommand) -> Applied:
-    """Apply one command.
+def set_retention(tables: Tables, command: SetRetention) -> Applied:
+    known = tables.retention.policy(command.namespace)
+    if known is not None and known.policy == command.policy:
+        return Applied(RetentionResult(known.position, known, replayed=True))
+    time_unix_ms = max(command.time_unix_ms, known.time_unix_ms if known is not None else 0)
+    event = RetentionEvent(tables.position + 1, command.namespace, command.policy, time_unix_ms, command.actor)
+    record = RetentionRecord(command.namespace, command.policy, time_unix_ms, event.position, command.actor)
+    tables.retention.save_policy(record)
+    tables.add_event(event)
+    return Applied(RetentionResult(event.position, record), (event,))
 
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    match command:
-        case SetRetention():
-            return _set(tables, command)
-        case CompactLog():
-            return _compact(tables, command)
-        case PinCheckpoint():
-            return _pin(tables, command)
-    assert_never(command)
+
+def compact_log(tables: Tables, command: CompactLog) -> Applied:
+    log = checks.find_log(tables, command.target)
+    retention = tables.retention
+    if command.is_complete:
+        _check_archive(tables, command)
+    before = retention.anchor(log)
+    gone_seq = before.point.seq if before is not None else log.fork_seq
+    wanted = command.below_seq - 1
+    if wanted <= gone_seq:
+        return _keep_anchor(tables, command, log, before, ())
+    if wanted > log.seq:
+        raise checks.seq_not_found(log.seq)
+    if tables.branches.hash_at(log, wanted) != command.hash:
+        raise Conflict(
+            f"seq {wanted} of agent {log.target.agent!r} has another hash", metadata={"head_seq": str(log.seq)}
+        )
+    held = tuple(find_holds(tables, log))
+    last_seq = log.seq if command.is_complete else log.seq - 1
+    upto = min(wanted, last_seq, gone_seq + limits.COMPACTED_MUTATIONS, *(hold.seq for hold in held))
+    if upto <= gone_seq:
+        return _keep_anchor(tables, command, log, before, held)
+    upto = retention.reach(log, upto, limits.COMPACTED_BYTES)
+    upto = _keep_named_states(tables, log, gone_seq, upto)
+    if command.removes_ended_runs:
+        _remove_ended_runs(tables, log, upto)
+    return _move_anchor(tables, command, log, before, upto, held)
+
+
+def pin_checkpoint(tables: Tables, command: PinCheckpoint) -> Applied:
+    log = checks.find_log(tables, command.target)
+    retention = tables.retention
+    taken = retention.checkpoint(log, command.name)
+    if taken is None:
+        raise checks.checkpoint_not_found(command.target, command.name)
+    if retention.is_pinned(taken) == command.is_pinned:
+        return Applied(PinResult(taken.position, taken.seq, command.is_pinned, replayed=True))
+    owner = checks.find_log(tables, taken.target)
+    if command.is_pinned and not retention.is_readable(owner, taken.seq):
+        oldest = retention.oldest(owner)
+        raise checks.compacted(oldest.point.seq if oldest is not None else 0)
+    anchor = retention.anchor(owner)
+    is_behind = anchor is not None and taken.seq < anchor.point.seq
+    if command.is_pinned and is_behind and not retention.is_kept(owner, taken.seq):
+        keep_state(
+            tables, owner, retention.state(owner, taken.seq)
+        )  # it was retained for another reason, which may end
+    event = PinnedEvent(
+        position=tables.position + 1,
+        target=owner.target,
+        seq=taken.seq,
+        time_unix_ms=max(owner.time_unix_ms, command.time_unix_ms),
+        actor=command.actor,
+        name=taken.name,
+        is_pinned=command.is_pinned,
+    )
+    retention.save_pin(owner, taken, event)
+    return Applied(PinResult(event.position, taken.seq, command.is_pinned), (event,))
 
 
 def find_holds(tables: Tables, log: LogRecord) -> list[Hold]:
@@ -397,46 +480,6 @@ def _resumed_checkpoint(tables: Tables, log: LogRecord) -> int | None:
     if taken is None or (oldest is not None and taken.seq < oldest.point.seq):
         return None
     return taken.seq
-
-
-def _set(tables: Tables, command: SetRetention) -> Applied:
-    known = tables.retention.policy(command.namespace)
-    if known is not None and known.policy == command.policy:
-        return Applied(RetentionResult(known.position, known, replayed=True))
-    time_unix_ms = max(command.time_unix_ms, known.time_unix_ms if known is not None else 0)
-    event = RetentionEvent(tables.position + 1, command.namespace, command.policy, time_unix_ms, command.actor)
-    record = RetentionRecord(command.namespace, command.policy, time_unix_ms, event.position, command.actor)
-    tables.retention.save_policy(record)
-    tables.add_event(event)
-    return Applied(RetentionResult(event.position, record), (event,))
-
-
-def _compact(tables: Tables, command: CompactLog) -> Applied:
-    log = checks.find_log(tables, command.target)
-    retention = tables.retention
-    if command.is_complete:
-        _check_archive(tables, command)
-    before = retention.anchor(log)
-    gone_seq = before.point.seq if before is not None else log.fork_seq
-    wanted = command.below_seq - 1
-    if wanted <= gone_seq:
-        return _keep_anchor(tables, command, log, before, ())
-    if wanted > log.seq:
-        raise checks.seq_not_found(log.seq)
-    if tables.branches.hash_at(log, wanted) != command.hash:
-        raise Conflict(
-            f"seq {wanted} of agent {log.target.agent!r} has another hash", metadata={"head_seq": str(log.seq)}
-        )
-    held = tuple(find_holds(tables, log))
-    last_seq = log.seq if command.is_complete else log.seq - 1
-    upto = min(wanted, last_seq, gone_seq + limits.COMPACTED_MUTATIONS, *(hold.seq for hold in held))
-    if upto <= gone_seq:
-        return _keep_anchor(tables, command, log, before, held)
-    upto = retention.reach(log, upto, limits.COMPACTED_BYTES)
-    upto = _keep_named_states(tables, log, gone_seq, upto)
-    if command.removes_ended_runs:
-        _remove_ended_runs(tables, log, upto)
-    return _move_anchor(tables, command, log, before, upto, held)
 
 
 def _check_archive(tables: Tables, command: CompactLog) -> None:
@@ -559,34 +602,3 @@ def keep_state(tables: Tables, log: LogRecord, kept: KeptState) -> None:
     """Store a retained state of a log, with references to its payloads."""
     tables.retention.keep(log, kept)
     payloads.add_references(tables, log.target.namespace, log.number, kept.point.seq, find_payload_ids(kept.state))
-
-
-def _pin(tables: Tables, command: PinCheckpoint) -> Applied:
-    log = checks.find_log(tables, command.target)
-    retention = tables.retention
-    taken = retention.checkpoint(log, command.name)
-    if taken is None:
-        raise checks.checkpoint_not_found(command.target, command.name)
-    if retention.is_pinned(taken) == command.is_pinned:
-        return Applied(PinResult(taken.position, taken.seq, command.is_pinned, replayed=True))
-    owner = checks.find_log(tables, taken.target)
-    if command.is_pinned and not retention.is_readable(owner, taken.seq):
-        oldest = retention.oldest(owner)
-        raise checks.compacted(oldest.point.seq if oldest is not None else 0)
-    anchor = retention.anchor(owner)
-    is_behind = anchor is not None and taken.seq < anchor.point.seq
-    if command.is_pinned and is_behind and not retention.is_kept(owner, taken.seq):
-        keep_state(
-            tables, owner, retention.state(owner, taken.seq)
-        )  # it was retained for another reason, which may end
-    event = PinnedEvent(
-        position=tables.position + 1,
-        target=owner.target,
-        seq=taken.seq,
-        time_unix_ms=max(owner.time_unix_ms, command.time_unix_ms),
-        actor=command.actor,
-        name=taken.name,
-        is_pinned=command.is_pinned,
-    )
-    retention.save_pin(owner, taken, event)
-    return Applied(PinResult(event.position, taken.seq, command.is_pinned), (event,))

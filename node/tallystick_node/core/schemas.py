@@ -16,13 +16,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from tallystick.errors import Conflict, NotFound, QuotaExceeded, Reason
-from tallystick_node.core import limits
-from tallystick_node.core.types import Applied
+from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
+from tallystick_node.core import checks, limits
+from tallystick_node.core.hashing import hash_parts, pack_u32, pack_u64
+from tallystick_node.core.types import RESERVED_KINDS, STATE_KIND, Applied
 
 if TYPE_CHECKING:
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord, Mutation, Target
+
+_VERSION_MAX: Final = 2**31 - 1
 
 
 class SubjectKind(enum.IntEnum):
@@ -64,6 +67,13 @@ class RegisterSchema:
     compatibility: Compatibility = Compatibility.BACKWARD
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_name("namespace", self.namespace)
+        check_subject(self.subject)
+        checks.check_actor(self.actor)
+        checks.check_bytes("document", self.document, limits.SCHEMA_DOCUMENT_BYTES)
+        checks.check_number("version", self.version, _VERSION_MAX)
+
 
 class SchemaRecord(NamedTuple):
     """A version of a schema. `hash` is the SHA-256 of its document."""
@@ -90,6 +100,11 @@ class SchemaEvent(NamedTuple):
     hash: bytes
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        head = b"schema" + pack_u32(self.subject.of) + pack_u64(self.version) + pack_u32(self.compatibility)
+        head += pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), self.subject.name.encode(), self.actor.encode(), self.hash)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +161,7 @@ UNCHECKED: Final = "unchecked"
 """Metadata key of a refusal that asks the node to validate again, because a schema or the log changed meanwhile."""
 
 
-def decide(tables: Tables, command: RegisterSchema) -> Applied:
+def register_schema(tables: Tables, command: RegisterSchema) -> Applied:
     """Apply one command.
 
     Raises:
@@ -241,6 +256,20 @@ def not_found(subject: Subject, version: int) -> NotFound:
         reason=Reason.SCHEMA_NOT_FOUND,
         metadata={"subject": str(subject), "version": str(version)},
     )
+
+
+def check_subject(subject: Subject) -> None:
+    """Raise `Invalid` unless a schema can describe this: a custom kind of events, or a prefix of agents' names."""
+    if subject.of is SubjectKind.STATE:
+        if subject.name:
+            checks.check_name("subject", subject.name)
+        return
+    checks.check_name("subject", subject.name)
+    if subject.name == STATE_KIND or subject.name.startswith(RESERVED_KINDS):
+        raise Invalid(
+            f"events of kind {subject.name!r} cannot have a schema: only custom kinds can",
+            metadata={"field": "subject"},
+        )
 
 
 def _following(newest: StateSchema, version: int, asked: int) -> int:

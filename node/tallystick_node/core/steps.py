@@ -12,7 +12,7 @@ import enum
 import hashlib
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 from tallystick.errors import Conflict, NotFound, Reason, Refused
 from tallystick_node.core import checks, leases, payloads, schemas
@@ -23,7 +23,7 @@ from tallystick_node.core.logs import MutationEvent, apply_mutations, chain_muta
 from tallystick_node.core.types import Applied, LogRecord
 
 if TYPE_CHECKING:
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Idempotency, Mutation, Target
 
 
@@ -47,6 +47,11 @@ class BeginStep:
     epoch: int = 0
     actor: str = ""
     has_named_effect: bool = False
+
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +80,11 @@ class EndStep:
     head: bytes | None = None
     is_change_refused: bool = False
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+
 
 @dataclass(frozen=True, slots=True)
 class BeginTurn:
@@ -88,6 +98,11 @@ class BeginTurn:
     epoch: int = 0
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+
 
 @dataclass(frozen=True, slots=True)
 class EndTurn:
@@ -100,6 +115,11 @@ class EndTurn:
     idempotency: Idempotency | None = None
     epoch: int = 0
     actor: str = ""
+
+    def check(self) -> None:
+        checks.check_target(self.target)
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
 
 
 StepCommand: TypeAlias = BeginStep | EndStep | BeginTurn | EndTurn
@@ -220,37 +240,7 @@ class StepTables(Protocol):
 _EFFECT_KEY_CHARS: Final = 32
 
 
-def decide(tables: Tables, command: StepCommand) -> Applied:
-    """Apply one command.
-
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    match command:
-        case BeginStep():
-            return _begin_step(tables, command)
-        case EndStep():
-            return _end_step(tables, command)
-        case BeginTurn():
-            return _begin_turn(tables, command)
-        case EndTurn():
-            return _end_turn(tables, command)
-    assert_never(command)
-
-
-def effect_key(effects_id: bytes, target: Target, record: StepRecord) -> str:
-    """Return the idempotency key for a step's side effect: the same for all its attempts, on all branches.
-
-    A restored cluster has the same `effects_id` (`Members`), and gives the same step the same key again.
-    """
-    origin = record.effect_origin
-    named = f"{target.namespace}\n{target.agent}\n{origin}"
-    if origin <= 0:
-        named = f"{effects_id.hex()}\n{target.namespace}\n{target.agent}\n{-origin}\n{record.name}"
-    return hashlib.sha256(named.encode()).hexdigest()[:_EFFECT_KEY_CHARS]
-
-
-def _begin_step(tables: Tables, command: BeginStep) -> Applied:
+def begin_step(tables: Tables, command: BeginStep) -> Applied:
     log = _log_or_new(tables, command)
     known = find_replayed(tables, log, command.idempotency, MutationEvent)
     record = tables.steps.newest(log, command.name)
@@ -278,34 +268,7 @@ def _begin_step(tables: Tables, command: BeginStep) -> Applied:
     return Applied(StepResult(event.position, begun, is_granted=True), (event,))
 
 
-def _effect_origin(tables: Tables, log: LogRecord, command: BeginStep, begun: MutationEvent) -> int:
-    """Return the origin of the effect key for a step that begins on this log for the first time.
-
-    If it began on another branch before version 2 of the cluster, the service knows the key that it got there.
-    """
-    if not command.has_named_effect:
-        return begun.position
-    return tables.steps.old_effect_origin(log, command.name) or -tables.deletion_count(command.target)
-
-
-def _as_it_is(tables: Tables, record: StepRecord, begun_position: int = 0) -> Applied:
-    """Return the current attempt instead of starting one.
-
-    `begun_position` is where an earlier try of this request started an attempt, or 0. It is still granted that attempt
-    while the attempt runs.
-    """
-    is_ours = record.begun_position == begun_position
-    is_granted = is_ours and record.status is StepStatus.BEGUN
-    position = record.ended_position or record.begun_position
-    return Applied(StepResult(position, record, is_granted, _end_of(tables, record), replayed=is_ours))
-
-
-def _end_of(tables: Tables, record: StepRecord) -> MutationEvent | None:
-    event = tables.event(record.ended_position) if record.ended_position else None
-    return event if isinstance(event, MutationEvent) else None
-
-
-def _end_step(tables: Tables, command: EndStep) -> Applied:
+def end_step(tables: Tables, command: EndStep) -> Applied:
     log = checks.find_log(tables, command.target)
     known = find_replayed(tables, log, command.idempotency, MutationEvent)
     record = tables.steps.newest(log, command.name)
@@ -339,19 +302,7 @@ def _end_step(tables: Tables, command: EndStep) -> Applied:
     return Applied(StepResult(event.position, ended, is_granted=False, end=event), (event,))
 
 
-def _makes_refused_change(record: StepRecord, command: EndStep) -> bool:
-    """Return whether a command makes the change of a completed step that was refused before."""
-    is_next = command.attempt == record.attempt + 1 and _status_after(command) is StepStatus.COMPLETED
-    return is_next and record.status is StepStatus.CHANGE_REFUSED
-
-
-def _status_after(command: EndStep) -> StepStatus:
-    if command.has_failed:
-        return StepStatus.FAILED
-    return StepStatus.CHANGE_REFUSED if command.is_change_refused else StepStatus.COMPLETED
-
-
-def _begin_turn(tables: Tables, command: BeginTurn) -> Applied:
+def begin_turn(tables: Tables, command: BeginTurn) -> Applied:
     log = _log_or_new(tables, command)
     known = find_replayed(tables, log, command.idempotency, MutationEvent)
     if known is not None:
@@ -363,7 +314,7 @@ def _begin_turn(tables: Tables, command: BeginTurn) -> Applied:
     return _turn_decided(event, event.seq)
 
 
-def _end_turn(tables: Tables, command: EndTurn) -> Applied:
+def end_turn(tables: Tables, command: EndTurn) -> Applied:
     log = checks.find_log(tables, command.target)
     known = find_replayed(tables, log, command.idempotency, MutationEvent)
     if known is not None:
@@ -375,6 +326,57 @@ def _end_turn(tables: Tables, command: EndTurn) -> Applied:
     event = _record(tables, log, command)
     tables.steps.save_turn(log.number, replace(turn, ended_seq=event.seq, ended_position=event.position))
     return _turn_decided(event, command.turn)
+
+
+def effect_key(effects_id: bytes, target: Target, record: StepRecord) -> str:
+    """Return the idempotency key for a step's side effect: the same for all its attempts, on all branches.
+
+    A restored cluster has the same `effects_id` (`Members`), and gives the same step the same key again.
+    """
+    origin = record.effect_origin
+    named = f"{target.namespace}\n{target.agent}\n{origin}"
+    if origin <= 0:
+        named = f"{effects_id.hex()}\n{target.namespace}\n{target.agent}\n{-origin}\n{record.name}"
+    return hashlib.sha256(named.encode()).hexdigest()[:_EFFECT_KEY_CHARS]
+
+
+def _effect_origin(tables: Tables, log: LogRecord, command: BeginStep, begun: MutationEvent) -> int:
+    """Return the origin of the effect key for a step that begins on this log for the first time.
+
+    If it began on another branch before version 2 of the cluster, the service knows the key that it got there.
+    """
+    if not command.has_named_effect:
+        return begun.position
+    return tables.steps.old_effect_origin(log, command.name) or -tables.deletion_count(command.target)
+
+
+def _as_it_is(tables: Tables, record: StepRecord, begun_position: int = 0) -> Applied:
+    """Return the current attempt instead of starting one.
+
+    `begun_position` is where an earlier try of this request started an attempt, or 0. It is still granted that attempt
+    while the attempt runs.
+    """
+    is_ours = record.begun_position == begun_position
+    is_granted = is_ours and record.status is StepStatus.BEGUN
+    position = record.ended_position or record.begun_position
+    return Applied(StepResult(position, record, is_granted, _end_of(tables, record), replayed=is_ours))
+
+
+def _end_of(tables: Tables, record: StepRecord) -> MutationEvent | None:
+    event = tables.event(record.ended_position) if record.ended_position else None
+    return event if isinstance(event, MutationEvent) else None
+
+
+def _makes_refused_change(record: StepRecord, command: EndStep) -> bool:
+    """Return whether a command makes the change of a completed step that was refused before."""
+    is_next = command.attempt == record.attempt + 1 and _status_after(command) is StepStatus.COMPLETED
+    return is_next and record.status is StepStatus.CHANGE_REFUSED
+
+
+def _status_after(command: EndStep) -> StepStatus:
+    if command.has_failed:
+        return StepStatus.FAILED
+    return StepStatus.CHANGE_REFUSED if command.is_change_refused else StepStatus.COMPLETED
 
 
 def _check_open(tables: Tables, log: LogRecord, named: int) -> TurnRecord | None:

@@ -10,18 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from tallystick.errors import AlreadyExists, NotFound, QuotaExceeded, Reason
+from tallystick.errors import AlreadyExists, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick_node.core import checks, limits
 from tallystick_node.core.editable_state import EditableState
-from tallystick_node.core.hashing import hash_parts
+from tallystick_node.core.hashing import hash_parts, pack_u64
 from tallystick_node.core.json_values import digest_json
-from tallystick_node.core.transactions import Transact, load_states
+from tallystick_node.core.transactions import load_states
 from tallystick_node.core.types import MAIN, Applied
 
 if TYPE_CHECKING:
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord, Target
 
 
@@ -52,6 +52,18 @@ class TakeTeamCheckpoint:
     metadata: bytes = b""
     actor: str = ""
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_name("namespace", self.namespace)
+        checks.check_name("name", self.name)
+        checks.check_name("branch", self.branch)
+        if self.prefix:
+            checks.check_name("prefix", self.prefix)
+        checks.check_metadata("metadata", self.metadata, dict)
+        checks.check_count("agents", len(self.members), limits.TEAM_AGENTS)
+        checks.check_targets(self.members, self.namespace)
+        _check_contexts(self.contexts)
+
 
 @dataclass(frozen=True, slots=True)
 class DeleteTeamCheckpoint:
@@ -63,9 +75,10 @@ class DeleteTeamCheckpoint:
     taken: int = 0
     actor: str = ""
 
-
-TeamCommand: TypeAlias = Transact | TakeTeamCheckpoint | DeleteTeamCheckpoint
-"""Commands on several agents. A retry is recognized by its idempotency key, that of a deletion by its content."""
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_name("namespace", self.namespace)
+        checks.check_name("name", self.name)
 
 
 class TeamCheckpointEvent(NamedTuple):
@@ -79,6 +92,10 @@ class TeamCheckpointEvent(NamedTuple):
     actor: str
     hash: bytes
 
+    def digest(self) -> bytes:
+        head = b"team" + pack_u64(self.agents) + pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), self.name.encode(), self.actor.encode(), self.hash)
+
 
 class TeamCheckpointDeletedEvent(NamedTuple):
     """A team checkpoint was deleted; `taken` is the position at which it was taken."""
@@ -89,6 +106,10 @@ class TeamCheckpointDeletedEvent(NamedTuple):
     taken: int
     time_unix_ms: int
     actor: str
+
+    def digest(self) -> bytes:
+        head = b"team deleted" + pack_u64(self.taken) + pack_u64(self.time_unix_ms)
+        return hash_parts(head, self.namespace.encode(), self.name.encode(), self.actor.encode())
 
 
 class TeamMember(NamedTuple):
@@ -159,18 +180,7 @@ class TeamTables(Protocol):
         ...
 
 
-def decide(tables: Tables, command: TakeTeamCheckpoint | DeleteTeamCheckpoint) -> Applied:
-    """Apply one command.
-
-    Raises:
-        Refused: the command is refused and changed nothing.
-    """
-    if isinstance(command, DeleteTeamCheckpoint):
-        return _delete(tables, command)
-    return _take(tables, command)
-
-
-def _take(tables: Tables, command: TakeTeamCheckpoint) -> Applied:
+def take_team_checkpoint(tables: Tables, command: TakeTeamCheckpoint) -> Applied:
     known = tables.teams.checkpoint(command.namespace, command.name)
     if known is not None:
         if known.fingerprint == command.fingerprint:
@@ -204,7 +214,7 @@ def _take(tables: Tables, command: TakeTeamCheckpoint) -> Applied:
     return Applied(TeamCheckpointResult(record.position, record), (taken,))
 
 
-def _delete(tables: Tables, command: DeleteTeamCheckpoint) -> Applied:
+def delete_team_checkpoint(tables: Tables, command: DeleteTeamCheckpoint) -> Applied:
     known = tables.teams.deletion(command.taken) if command.taken else None
     if known is not None and (known.namespace, known.name) == (command.namespace, command.name):
         return Applied(TeamCheckpointDeleteResult(known.position, replayed=True))
@@ -266,3 +276,12 @@ def _parts(command: TakeTeamCheckpoint, members: Sequence[TeamMember]) -> Iterat
         yield from (agent.encode(), branch.encode(), str(seq).encode(), hash_, digest)
     for name, cursor in command.contexts:
         yield from (name.encode(), cursor)
+
+
+def _check_contexts(contexts: Sequence[ContextCursor]) -> None:
+    checks.check_count("contexts", len(contexts), limits.TEAM_CONTEXTS)
+    for context in contexts:
+        checks.check_name("context", context.name)
+        checks.check_bytes("cursor", context.cursor, limits.CURSOR_BYTES)
+    if len({context.name for context in contexts}) < len(contexts):
+        raise Invalid("the same context is named twice", metadata={"field": "contexts"})

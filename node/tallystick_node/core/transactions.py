@@ -7,7 +7,7 @@
 - A retry is answered from the stored events. For a log that was deleted or compacted since,
   only the position is known.
 - A part without mutations only checks where its log ends, and needs no lease.
-- `encode_team_command` has checked that no log is named twice, and that the first part has mutations.
+- `Transact.check` has checked that no log is named twice, and that the first part has mutations.
 
 Each log that a transaction appends to remembers its idempotency key.
 
@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from tallystick.errors import QuotaExceeded, Reason, Refused
+from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, payloads, schemas
 from tallystick_node.core.causality import record_observations
 from tallystick_node.core.editable_state import EditableState
@@ -44,7 +44,7 @@ from tallystick_node.core.types import MAIN, Applied, Idempotency, LogRecord
 
 if TYPE_CHECKING:
     from tallystick_node.core.schemas import StateSchema
-    from tallystick_node.core.tables import Tables
+    from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Mutation, Target
 
 
@@ -76,6 +76,20 @@ class Transact:
     fingerprint: bytes = b""
     version: int = 0
 
+    def check(self) -> None:
+        checks.check_actor(self.actor)
+        checks.check_idempotency(self.idempotency)
+        if not self.parts or not self.parts[0].mutations:
+            raise Invalid("the first part of a transaction must append a mutation", metadata={"field": "parts"})
+        self.check_parts(self.parts[0].target.namespace)
+
+    def check_parts(self, namespace: str) -> None:
+        """Raise `Invalid` if there are too many parts or mutations, or as `checks.check_targets`."""
+        checks.check_count("parts", len(self.parts), limits.TEAM_AGENTS)
+        checks.check_count("parts", sum(bool(part.mutations) for part in self.parts), limits.TRANSACTION_PARTS)
+        checks.check_count("mutations", sum(len(part.mutations) for part in self.parts), limits.APPEND_MUTATIONS)
+        checks.check_targets([part.target for part in self.parts], namespace)
+
 
 @dataclass(frozen=True, slots=True)
 class TransactionResult:
@@ -102,7 +116,7 @@ class FirstAttempt(NamedTuple):
     by_name: bool
 
 
-def decide(tables: Tables, command: Transact) -> Applied:
+def transact(tables: Tables, command: Transact) -> Applied:
     """Apply a transaction.
 
     Raises:
@@ -116,7 +130,7 @@ def decide(tables: Tables, command: Transact) -> Applied:
 
 
 def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, tuple[MutationEvent, ...]]:
-    """Apply a transaction that is no retry, and return its result and events. Raises as `decide`."""
+    """Apply a transaction that is no retry, and return its result and events. Raises as `transact`."""
     logs = [_checked(tables, at, part, command.schemas) for at, part in enumerate(command.parts)]
     rising = [_raised(tables, at, part, log) for at, (part, log) in enumerate(zip(command.parts, logs, strict=True))]
     offsets = offsets_of(command, by_name=command.version > 0)

@@ -20,9 +20,14 @@ if TYPE_CHECKING:
     from tallystick_node.core.merges import MergedBranch, SeqRange
     from tallystick_node.core.state_machine import Event, Outcome
 
-
 MAIN: Final = "main"
 """The first branch of each agent."""
+
+RESERVED_KINDS: Final = ("step.", "turn.")
+"""Prefixes of kinds that clients cannot append: `encoding/steps.py` creates these mutations."""
+
+STATE_KIND: Final = "state"
+"""Kind of a mutation that changes the state; an empty kind means the same."""
 
 
 class OperationKind(enum.IntEnum):

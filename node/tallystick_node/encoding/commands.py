@@ -1,6 +1,7 @@
 """Encode commands as bytes of the replicated log (format log/v1), and decode them.
 
-Encoding checks everything that does not depend on a state; decoding does not check it again.
+A command is converted to the message of its name, field by field. `_OWN_FORMATS` has those whose message has another
+structure. Encoding checks everything that does not depend on a state; decoding does not check it again.
 
 The fingerprint of a request covers what the client asked for, not the attempt. Left out are the time, idempotency key,
 actor, lease epoch, validation, observations and the checkpoint of an append. So a new owner of a lease that repeats a
@@ -10,67 +11,60 @@ request with the previous owner's key gets the first result.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
-from typing import Any, Final, cast
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import lru_cache
+from operator import attrgetter
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, cast
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
+from tallystick._model.fields import Fields, Rule
 from tallystick.log.v1 import log_pb2
 from tallystick.v1 import common_pb2
 from tallystick_node.core import limits
-from tallystick_node.core.access import Checked, SetAccess
-from tallystick_node.core.agent_deletions import DeleteAgents
-from tallystick_node.core.branches import DeleteBranch, Fork, ForkTeam
-from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
+from tallystick_node.core.access import Checked
+from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
+from tallystick_node.core.branches import Fork, ForkTeam
 from tallystick_node.core.checks import (
     check_bytes,
     check_idempotency,
-    check_metadata,
-    check_name,
-    check_number,
-    check_target,
 )
-from tallystick_node.core.copies import CopyAgent
-from tallystick_node.core.erasures import EraseAgent
-from tallystick_node.core.leases import AcquireLease, ExpireLease, ReleaseLease, RenewLease
-from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
-from tallystick_node.core.payloads import CollectPayloads, PutChunks, PutPayload
-from tallystick_node.core.retention import CompactLog, PinCheckpoint, SetRetention
-from tallystick_node.core.schemas import RegisterSchema
-from tallystick_node.core.state_machine import AgentCommand, Command, Unchecked
+from tallystick_node.core.logs import AgentCommand, Append, Checkpoint, DeleteAgent
+from tallystick_node.core.retention import RetentionPolicy, SetRetention
+from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind
+from tallystick_node.core.state_machine import COMMANDS, Command, Unchecked
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand
-from tallystick_node.core.teams import DeleteTeamCheckpoint, TakeTeamCheckpoint
-from tallystick_node.core.transactions import Transact
+from tallystick_node.core.teams import ContextCursor, TakeTeamCheckpoint
+from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Target
-from tallystick_node.encoding.access import access_field, encode_access_command
-from tallystick_node.encoding.bodies import decode_checkpoint, decode_fields, encode_fields
-from tallystick_node.encoding.branches import decode_fork, encode_branch_command
-from tallystick_node.encoding.causality import admit_observed, without_observed_logs
-from tallystick_node.encoding.contexts import encode_context_command
-from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.leases import encode_lease_command
-from tallystick_node.encoding.mutations import decode_mutations
-from tallystick_node.encoding.payloads import encode_payload_command
-from tallystick_node.encoding.receipts import decode_agent_deletions, encode_erasure, encode_receipt_command
-from tallystick_node.encoding.retention import encode_retention_command
-from tallystick_node.encoding.schemas import encode_schema_command
-from tallystick_node.encoding.steps import encode_step_command
-from tallystick_node.encoding.teams import decode_transaction, encode_team_command
+from tallystick_node.encoding.errors import Malformed, UnsupportedFormat
+from tallystick_node.encoding.mutations import (
+    admit_observed,
+    admit_payloads,
+    decode_mutation,
+    decode_mutations,
+    mutation_as_asked,
+    without_observed,
+)
+from tallystick_node.versions import Since
 
-_FINGERPRINT_BYTES: Final = 16
+FINGERPRINT_BYTES: Final = 16
 
 _BATCH_OVERHEAD_BYTES: Final = 16
 """Upper limit of the bytes that a batch adds for each command, its own framing included."""
 
 
-def fingerprint(command: AgentCommand | StepCommand) -> bytes:
-    """Return 16 bytes that identify a request, independent of its time, key and actor."""
-    request = without_observed_logs(command)
-    if isinstance(request, Append):
-        return _hash(_append_request(request))
-    message = _encode_keyed(request)
-    _body(message).ClearField("idempotency")
-    return _fingerprint(message)
+def encode_command(command: Command) -> bytes:
+    """Encode a command. Its mutations were checked by `admit_mutations`, the rest is checked here.
+
+    Raises:
+        Invalid: a name, a length or a JSON text breaks a rule.
+    """
+    if isinstance(command, Checked):
+        return encode_command(command.command) + access_field(command.access)
+    return _serialized(checked_message(command))
 
 
 def encode_request(command: AgentCommand | StepCommand, key: str) -> bytes:
@@ -81,10 +75,10 @@ def encode_request(command: AgentCommand | StepCommand, key: str) -> bytes:
     """
     if key and isinstance(command, Append):
         return _serialized(_append_with_key(command, key))
-    message = _checked(command)
+    message = checked_message(command)
     if key:
         request = without_observed_logs(command)
-        known = Idempotency(key, _fingerprint(message if request is command else _encode_keyed(request)))
+        known = Idempotency(key, _fingerprint(message if request is command else _message(request)))
         check_idempotency(known)
         body = _body(message)
         body.actor, body.epoch = command.actor, command.epoch
@@ -97,93 +91,18 @@ def encode_request(command: AgentCommand | StepCommand, key: str) -> bytes:
     return _serialized(message)
 
 
-def _append_with_key(command: Append, key: str) -> log_pb2.Command:
-    """Check and encode an append. Hot path: the fingerprint is taken before the fields of the attempt are added."""
-    _check_writer(command)
-    message = _append_request(command)
-    request = cast("Append", without_observed_logs(command))
-    known = Idempotency(key, _hash(message if request is command else _append_request(request)))
-    _add_attempt(message, command, known)
-    check_idempotency(known)
-    return message
-
-
-def encode_command(command: Command) -> bytes:
-    """Encode a command. Its mutations were checked by `admit_mutations`, the rest is checked here.
-
-    Raises:
-        Invalid: a name, a length or a JSON text breaks a rule.
-    """
-    if isinstance(command, RegisterSchema):
-        return _serialized(encode_schema_command(command))
-    if isinstance(command, (AcquireLease, RenewLease, ReleaseLease, ExpireLease)):
-        return _serialized(encode_lease_command(command))
-    if isinstance(command, (Append, Checkpoint, DeleteAgent, BeginStep, EndStep, BeginTurn, EndTurn)):
-        return _serialized(_checked(command))
-    if isinstance(command, (Fork, ForkTeam, DeleteBranch)):
-        return _serialized(encode_branch_command(command))
-    if isinstance(command, (Transact, TakeTeamCheckpoint, DeleteTeamCheckpoint)):
-        return _serialized(encode_team_command(command))
-    if isinstance(command, (PutChunks, PutPayload, CollectPayloads)):
-        return _serialized(encode_payload_command(command))
-    if isinstance(command, (SetRetention, CompactLog, PinCheckpoint)):
-        return _serialized(encode_retention_command(command))
-    if isinstance(command, (DeleteAgents, DeleteCheckpoints, CopyAgent)):
-        return _serialized(encode_receipt_command(command))
-    if isinstance(command, EraseAgent):
-        return _serialized(encode_erasure(command))
-    if isinstance(command, SetAccess):
-        return _serialized(encode_access_command(command))
+def required_version(command: Command) -> Since:
+    """Return the peer version that every member must read before a command may be proposed."""
     if isinstance(command, Checked):
-        return encode_command(command.command) + access_field(command.access)
-    return _serialized(encode_context_command(command))
+        command = command.command
+    _, since, newer_fields = COMMANDS[type(command)]
+    return max([since, *[version for name, version in newer_fields.items() if getattr(command, name)]])
 
 
-def _checked(command: AgentCommand | StepCommand) -> log_pb2.Command:
-    if isinstance(command, (BeginStep, EndStep, BeginTurn, EndTurn)):
-        return encode_step_command(command)
-    _check_writer(command)
-    check_idempotency(command.idempotency)
-    if isinstance(command, Checkpoint):
-        check_name("name", command.name)
-        check_number("step", command.step, limits.STEP_MAX)
-        check_metadata("metadata", command.metadata, dict)
-        check_metadata("pending_calls", command.pending_calls, list)
-        if command.observed:
-            admit_observed(common_pb2.Observed.FromString(command.observed))
-    return _encode_keyed(command)
-
-
-def _check_writer(command: AgentCommand) -> None:
-    check_target(command.target)
-    check_bytes("actor", command.actor.encode(), limits.ACTOR_BYTES)
-
-
-def _serialized(message: log_pb2.Command) -> bytes:
-    data = message.SerializeToString(deterministic=True)
-    check_bytes("command", data, limits.COMMAND_BYTES)
-    return data
-
-
-def _fingerprint(message: log_pb2.Command) -> bytes:
-    """Return the fingerprint of a message without a key, and clear the fields that it does not cover."""
-    message.time_unix_ms = 0
-    body = _body(message)
-    body.actor, body.epoch = "", 0
-    if isinstance(body, log_pb2.EndStep):
-        body.ClearField("schemas")
-        body.ClearField("head")
-    if isinstance(body, log_pb2.BeginStep):
-        body.ClearField("has_named_effect")  # a retry may come after the upgrade of the cluster
-    return _hash(message)
-
-
-def _hash(message: log_pb2.Command) -> bytes:
-    return hashlib.sha256(message.SerializeToString(deterministic=True)).digest()[:_FINGERPRINT_BYTES]
-
-
-def _body(message: log_pb2.Command) -> Any:
-    return getattr(message, message.WhichOneof("body") or "")
+@lru_cache(maxsize=1)
+def access_field(position: int) -> bytes:
+    """Return the bytes that set the field `access` when they are appended to an encoded command or batch."""
+    return log_pb2.Command(access=position).SerializeToString()
 
 
 def batch_commands(commands: Iterable[bytes]) -> Iterator[bytes]:
@@ -203,16 +122,6 @@ def batch_commands(commands: Iterable[bytes]) -> Iterator[bytes]:
         yield _encode_batch(batch)
 
 
-def _encode_batch(commands: list[bytes]) -> bytes:
-    if len(commands) == 1:
-        return commands[0]
-    message = log_pb2.Command()
-    add = message.batch.commands.add
-    for command in commands:
-        add().MergeFromString(command)
-    return message.SerializeToString(deterministic=True)
-
-
 def decode_commands(data: bytes) -> list[Command]:
     """Decode the commands of a batch, or a single one.
 
@@ -228,6 +137,90 @@ def decode_commands(data: bytes) -> list[Command]:
     return [_decode(command) for command in commands]
 
 
+def fingerprint(command: AgentCommand | StepCommand) -> bytes:
+    """Return 16 bytes that identify a request, independent of its time, key and actor."""
+    request = without_observed_logs(command)
+    if isinstance(request, Append):
+        return hash_message(_append_request(request))
+    message = _message(request)
+    _body(message).ClearField("idempotency")
+    return _fingerprint(message)
+
+
+def without_observed_logs(command: AgentCommand | StepCommand) -> AgentCommand | StepCommand:
+    """Return the command without observations and places of mutations; the same object if it has none."""
+    match command:
+        case Append():
+            if len(command.mutations) == 1 and command.mutations[0].observed is None:
+                return command
+            return replace(command, mutations=without_observed(command.mutations))
+        case Checkpoint():
+            return replace(command, observed=b"") if command.observed else command
+        case DeleteAgent():
+            return command
+        case BeginStep() | EndStep() | BeginTurn() | EndTurn():
+            if command.mutation.observed is None:
+                return command
+            return replace(command, mutation=mutation_as_asked(command.mutation))
+
+
+def checked_message(command: Unchecked) -> log_pb2.Command:
+    """Check a command and return its message. Raises as `encode_command`, but has no limit for the whole."""
+    command.check()
+    if isinstance(command, Checkpoint) and command.observed:  # a message, which the core cannot parse
+        admit_observed(common_pb2.Observed.FromString(command.observed))
+    return _message(command)
+
+
+def hash_message(message: log_pb2.Command) -> bytes:
+    """Return the fingerprint of a message that has only what the client asked for."""
+    return hashlib.sha256(message.SerializeToString(deterministic=True)).digest()[:FINGERPRINT_BYTES]
+
+
+def _message(command: Unchecked) -> log_pb2.Command:
+    if isinstance(command, Append):
+        message = _append_request(command)
+        _add_attempt(message, command, command.idempotency)
+        return message
+    message = log_pb2.Command(time_unix_ms=command.time_unix_ms)
+    field, encode, _ = _FORMATS[type(command)]
+    getattr(message, field).CopyFrom(encode(command))
+    return message
+
+
+def _serialized(message: log_pb2.Command) -> bytes:
+    data = message.SerializeToString(deterministic=True)
+    check_bytes("command", data, limits.COMMAND_BYTES)
+    return data
+
+
+def _fingerprint(message: log_pb2.Command) -> bytes:
+    """Return the fingerprint of a message without a key, and clear the fields that it does not cover."""
+    message.time_unix_ms = 0
+    body = _body(message)
+    body.actor, body.epoch = "", 0
+    if isinstance(body, log_pb2.EndStep):
+        body.ClearField("schemas")
+        body.ClearField("head")
+    if isinstance(body, log_pb2.BeginStep):
+        body.ClearField("has_named_effect")  # a retry may come after the upgrade of the cluster
+    return hash_message(message)
+
+
+def _body(message: log_pb2.Command) -> Any:
+    return getattr(message, message.WhichOneof("body") or "")
+
+
+def _encode_batch(commands: list[bytes]) -> bytes:
+    if len(commands) == 1:
+        return commands[0]
+    message = log_pb2.Command()
+    add = message.batch.commands.add
+    for command in commands:
+        add().MergeFromString(command)
+    return message.SerializeToString(deterministic=True)
+
+
 def _parse(data: bytes) -> log_pb2.Command:
     try:
         return log_pb2.Command.FromString(data)
@@ -236,28 +229,23 @@ def _parse(data: bytes) -> log_pb2.Command:
 
 
 def _decode(message: log_pb2.Command) -> Unchecked:
-    match message.WhichOneof("body"):
-        case "append":
-            return _decode_append(message.time_unix_ms, message.append)
-        case "fork":
-            return decode_fork(message)
-        case "transact":
-            return decode_transaction(message.transact, message.time_unix_ms)
-        case "delete_agents":
-            return decode_agent_deletions(message)
-        case _:
-            return decode_fields(message)
+    field = message.WhichOneof("body") or ""
+    if field == "append":
+        return _decode_append(message.time_unix_ms, message.append)
+    if field not in _DECODERS:
+        raise UnsupportedFormat("unknown command; upgrade this node")
+    command: Unchecked = _DECODERS[field](getattr(message, field), time_unix_ms=message.time_unix_ms)
+    return command
 
 
-def _encode_keyed(command: AgentCommand | StepCommand) -> log_pb2.Command:
-    if isinstance(command, Append):
-        return _encode_append(command)
-    return encode_fields(command)
-
-
-def _encode_append(command: Append) -> log_pb2.Command:
+def _append_with_key(command: Append, key: str) -> log_pb2.Command:
+    """Check and encode an append. Hot path: the fingerprint is taken before the fields of the attempt are added."""
+    command.check()
     message = _append_request(command)
-    _add_attempt(message, command, command.idempotency)
+    request = cast("Append", without_observed_logs(command))
+    known = Idempotency(key, hash_message(message if request is command else _append_request(request)))
+    _add_attempt(message, command, known)
+    check_idempotency(known)
     return message
 
 
@@ -283,7 +271,7 @@ def _add_attempt(message: log_pb2.Command, command: Append, known: Idempotency |
         idempotency.key, idempotency.fingerprint = known
     _encode_validation(body, command)
     if command.checkpoint is not None:  # a retry may append first, and take the checkpoint by a command of its own
-        body.checkpoint.CopyFrom(_checked(command.checkpoint).checkpoint)
+        body.checkpoint.CopyFrom(checked_message(command.checkpoint).checkpoint)
 
 
 def _encode_validation(message: log_pb2.Append | log_pb2.EndStep, command: Append | EndStep) -> None:
@@ -306,5 +294,167 @@ def _decode_append(time_unix_ms: int, message: log_pb2.Append) -> Append:
         message.actor,
         message.schemas,
         message.head if message.HasField("head") else None,
-        decode_checkpoint(message.checkpoint, time_unix_ms) if message.HasField("checkpoint") else None,
+        _decode_checkpoint(message.checkpoint, time_unix_ms=time_unix_ms) if message.HasField("checkpoint") else None,
     )
+
+
+class _Format(NamedTuple):
+    """The field of `log_pb2.Command` that has a command, and the conversions to its message and back."""
+
+    field: str
+    encode: Callable[[Any], Message]
+    decode: Callable[..., Any]
+
+
+def _by_names(
+    command: type[Unchecked],
+    *,
+    encode: Mapping[str, Rule] = MappingProxyType({}),
+    decode: Mapping[str, Rule] = MappingProxyType({}),
+    omit: Collection[str] = (),
+) -> _Format:
+    """Return the format of a command, with rules for each direction. `omit` has fields that decoding does not read."""
+    message = getattr(log_pb2, command.__name__)
+    return _Format(
+        _FIELDS[command.__name__],
+        _encoder(command, message, omit=("time_unix_ms",), **encode),  # type: ignore[arg-type]
+        _decoder(message, command, given=("time_unix_ms",), omit=omit, **decode),
+    )
+
+
+def _encode_fork(command: Fork | ForkTeam) -> log_pb2.Fork:
+    key = _encode_key(command.idempotency) if command.idempotency is not None else None
+    message = log_pb2.Fork(branch=command.branch, actor=command.actor, idempotency=key)
+    if isinstance(command, Fork):
+        message.log.CopyFrom(log_pb2.ForkedLog(target=_encode_target(command.source), at_seq=command.at_seq))
+    else:
+        team = message.team
+        team.namespace, team.prefix, team.branch = command.namespace, command.prefix, command.source_branch
+        team.position, team.from_checkpoint = command.position, command.from_checkpoint
+    return message
+
+
+def _decode_fork(fork: log_pb2.Fork, time_unix_ms: int) -> Fork | ForkTeam:
+    key = _decode_key(fork.idempotency) if fork.HasField("idempotency") else None
+    match fork.WhichOneof("source"):
+        case "log":
+            at_seq = fork.log.at_seq if fork.log.HasField("at_seq") else None
+            return Fork(time_unix_ms, _decode_target(fork.log.target), fork.branch, at_seq, key, fork.actor)
+        case "team":
+            team = fork.team
+            return ForkTeam(
+                time_unix_ms,
+                team.namespace,
+                team.prefix,
+                fork.branch,
+                team.position,
+                team.branch,
+                key,
+                fork.actor,
+                team.from_checkpoint,
+            )
+        case _:
+            raise UnsupportedFormat("unknown command to fork; upgrade this node")
+
+
+def _encode_transaction(command: Transact, namespace: str | None = None) -> log_pb2.Transact:
+    return _transact_message(command, namespace=namespace or command.parts[0].target.namespace)
+
+
+def _decode_transaction(transact: log_pb2.Transact, time_unix_ms: int) -> Transact:
+    parts = [_decode_part(part, target=Target(transact.namespace, part.agent, part.branch)) for part in transact.parts]
+    return _transact_command(transact, time_unix_ms=time_unix_ms, parts=tuple(parts))
+
+
+def _encode_deletions(command: DeleteAgents) -> log_pb2.DeleteAgents:
+    transaction = command.transaction
+    encoded = _encode_transaction(transaction, command.namespace) if transaction is not None else None
+    return _deletions_message(command, transaction=encoded)
+
+
+def _decode_deletions(message: log_pb2.DeleteAgents, time_unix_ms: int) -> DeleteAgents:
+    transaction = _decode_transaction(message.transaction, time_unix_ms) if message.HasField("transaction") else None
+    return _deletions_command(message, time_unix_ms=time_unix_ms, transaction=transaction)
+
+
+_FIELDS: Final = {
+    field.message_type.name: field.name  # type: ignore[union-attr]
+    for field in log_pb2.Command.DESCRIPTOR.oneofs[0].fields
+}
+"""The field of `log_pb2.Command` for each type of message."""
+
+_encode_target: Final = Fields()(Target, log_pb2.Target)
+_decode_target: Final = Fields()(log_pb2.Target, Target)
+_encode_key: Final = Fields()(Idempotency, log_pb2.Idempotency)
+_decode_key: Final = Fields()(log_pb2.Idempotency, Idempotency)
+_encoder: Final = Fields(target=_encode_target, idempotency=_encode_key, mutation="mutation.raw")
+_decoder: Final = Fields(target=_decode_target, idempotency=_decode_key, mutation=decode_mutation)
+
+_encode_part: Final = Fields()(
+    Part, log_pb2.TransactedPart, agent="target.agent", branch="target.branch", mutations=attrgetter("raw")
+)
+
+_decode_part: Final = Fields()(
+    log_pb2.TransactedPart, Part, given=("target",), mutations=decode_mutation, omit=("agent", "branch")
+)
+
+_transact_message: Final = _encoder(
+    Transact, log_pb2.Transact, given=("namespace",), parts=_encode_part, omit=("time_unix_ms",)
+)
+_transact_command: Final = _decoder(log_pb2.Transact, Transact, given=("time_unix_ms", "parts"), omit=("namespace",))
+_deletions_message: Final = _encoder(
+    DeleteAgents,
+    log_pb2.DeleteAgents,
+    given=("transaction",),
+    agents=Fields()(NamedDeletion, log_pb2.DeletedAgent),
+    omit=("time_unix_ms",),
+)
+_deletions_command: Final = _decoder(
+    log_pb2.DeleteAgents,
+    DeleteAgents,
+    given=("time_unix_ms", "transaction"),
+    agents=Fields()(log_pb2.DeletedAgent, NamedDeletion),
+)
+
+_OWN_FORMATS: Final[Mapping[type[Unchecked], _Format]] = {
+    Checkpoint: _by_names(
+        Checkpoint,
+        encode={"payloads": ("", lambda made: admit_payloads("metadata", made.metadata, made.pending_calls))},
+    ),
+    Fork: _Format("fork", _encode_fork, _decode_fork),
+    ForkTeam: _Format("fork", _encode_fork, _decode_fork),
+    Transact: _Format("transact", _encode_transaction, _decode_transaction),
+    DeleteAgents: _Format("delete_agents", _encode_deletions, _decode_deletions),
+    SetRetention: _by_names(
+        SetRetention,
+        encode={name: f"policy.{name}" for name in RetentionPolicy._fields},
+        decode={"policy": ("", Fields()(log_pb2.SetRetention, RetentionPolicy, omit=("namespace", "actor")))},
+        omit=RetentionPolicy._fields,
+    ),
+    RegisterSchema: _by_names(
+        RegisterSchema,
+        encode={"of": ("subject.of", int), "name": "subject.name", "compatibility": int},
+        decode={
+            "subject": ("", lambda message: Subject(SubjectKind(message.of), message.name)),
+            "compatibility": Compatibility,
+        },
+        omit=("of", "name"),
+    ),
+    TakeTeamCheckpoint: _by_names(
+        TakeTeamCheckpoint,
+        encode={
+            "members": Fields()(Target, log_pb2.TeamLog, omit=("namespace",)),
+            "contexts": Fields()(ContextCursor, log_pb2.SeenContext),
+        },
+        decode={
+            "members": ("", lambda cut: tuple([Target(cut.namespace, log.agent, log.branch) for log in cut.members])),
+            "contexts": Fields()(log_pb2.SeenContext, ContextCursor),
+        },
+    ),
+}
+
+_FORMATS: Final = {kind: _OWN_FORMATS.get(kind) or _by_names(kind) for kind in COMMANDS if kind is not Append}
+"""The format of each command. An append is converted by hand, for speed."""
+
+_DECODERS: Final = {each.field: each.decode for each in _FORMATS.values()}
+_decode_checkpoint: Final = _FORMATS[Checkpoint].decode

@@ -15,35 +15,27 @@ from typing import Final, TypeVar
 from google.protobuf.message import DecodeError
 
 from tallystick.errors import Invalid, Reason
-from tallystick.v1 import state_pb2
+from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.causality import ObservedLog
-from tallystick_node.core.checks import check_bytes, check_name
+from tallystick_node.core.checks import check_bytes, check_count, check_name
 from tallystick_node.core.json_values import END, Tokens, check_pointer, is_index, parse_json, parse_pointer
 from tallystick_node.core.merges import MergedBranch, SeqRange
 from tallystick_node.core.payloads import find_payload_ids, may_name_payloads
-from tallystick_node.core.types import MAIN, Mutation, Operation, OperationKind
-from tallystick_node.encoding.causality import admit_observed, observed_logs
+from tallystick_node.core.types import MAIN, RESERVED_KINDS, STATE_KIND, Mutation, Operation, OperationKind
 from tallystick_node.encoding.errors import Malformed, UnsupportedFormat
-
-RESERVED_KINDS: Final = ("step.", "turn.")
-"""Prefixes of kinds that clients cannot append: `steps.py` creates these mutations."""
-
-STATE_KIND: Final = "state"
-"""Kind of a mutation that changes the state; an empty kind means the same."""
 
 _TupleT = TypeVar("_TupleT", Operation, Mutation)
 
 _tokens: Final = lru_cache(limits.PATHS_IN_MEMORY)(parse_pointer)
-
 _KINDS: Final[Mapping[int, OperationKind]] = {int(kind): kind for kind in OperationKind}
 
 # Every mutation passes through here on every node. Two things save much of that time:
 # - `_new` makes a named tuple in half the time of its constructor. It needs all fields, in their order.
 # - `repeated[:]` and a loop take half the time of a loop over a repeated field.
 _new: Final[Callable[[type[_TupleT], tuple[object, ...]], _TupleT]] = tuple.__new__
-_parse: Final = state_pb2.Mutation.FromString
 
+_parse: Final = state_pb2.Mutation.FromString
 _SET: Final = OperationKind.SET
 _DELETE: Final = OperationKind.DELETE
 _APPEND: Final = OperationKind.APPEND
@@ -52,17 +44,26 @@ _ADD: Final = OperationKind.ADD
 
 _MANY: Final = 4
 """Number of mutations from which it is faster to parse them together."""
+
 _CHANGE_FIELDS: Final = frozenset({"kind", "operations", "cause", "append_index", "transaction_offset"})
 """The fields that `_admit_plain` checks or needs not check."""
+
 _PLAIN_FIELDS: Final = _CHANGE_FIELDS | {"payload", "trace_id", "id"}
 """The fields of a mutation that leave all of `Mutation` but `raw` and `operations` at the defaults."""
+
 _PLAIN_KINDS: Final = frozenset(_KINDS) - {int(_ADD)}
+
 _END: Final = state_pb2.Mutation(operations=[state_pb2.Operation()]).SerializeToString()
 """An operation without a kind, which marks the end of a mutation among joined ones."""
 
 _OPERATION_TAG: Final = 0x12
 _KIND_ADD: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_ADD).SerializeToString()
 _KIND_SET: Final = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_SET).SerializeToString()
+
+_PLACES: Final = tuple(
+    state_pb2.Mutation(append_index=index).SerializeToString() for index in range(limits.APPEND_MUTATIONS)
+)
+"""The serialized `append_index` of each mutation of an append."""
 
 
 def decode_mutation(raw: bytes) -> Mutation:
@@ -263,6 +264,65 @@ def admit_payloads(field: str, *texts: bytes) -> tuple[bytes, ...]:
             metadata={"field": field, "limit": str(limits.MUTATION_PAYLOADS), "unit": "items"},
         )
     return named
+
+
+def admit_observed(message: common_pb2.Observed) -> tuple[ObservedLog, ...]:
+    """Check the form of what a client says it had read, and return the logs in it. The core ignores untrue claims.
+
+    Raises:
+        Invalid: a name, a number or a length breaks a rule; `metadata["field"]` names the field.
+    """
+    check_count("observed.logs", len(message.logs), limits.OBSERVED_LOGS)
+    check_count("observed.contexts", len(message.contexts), limits.OBSERVED_CONTEXTS)
+    logs = observed_logs(message)
+    for seen in logs:
+        check_name("observed.logs.agent", seen.agent)
+        check_name("observed.logs.branch", seen.branch)
+        check_bytes("observed.logs.hash", seen.hash, limits.OBSERVED_HASH_BYTES)
+    for context in message.contexts:
+        check_name("observed.contexts.name", context.name)
+        check_bytes("observed.contexts.guid", context.guid, limits.OBSERVED_GUID_BYTES)
+        check_bytes("observed.contexts.cursor", context.cursor, limits.OBSERVED_CURSOR_BYTES)
+    if len({seen[:2] for seen in logs}) < len(logs):
+        raise Invalid("the same log is named twice", metadata={"field": "observed.logs"})
+    if len({context.name for context in message.contexts}) < len(message.contexts):
+        raise Invalid("the same context is named twice", metadata={"field": "observed.contexts"})
+    return logs
+
+
+def observed_logs(message: common_pb2.Observed) -> tuple[ObservedLog, ...]:
+    """Return the logs in observations that were checked before."""
+    return tuple([ObservedLog(each.agent, each.branch or MAIN, each.seq, each.hash) for each in message.logs])
+
+
+def without_observed(mutations: Sequence[Mutation]) -> tuple[Mutation, ...]:
+    """Return the mutations of an append, or of a part of a transaction, without observations and their places.
+
+    They are those that `admit_mutations` returned: each has its index. A fingerprint covers neither: a retry may have
+    read more, and older nodes, which a retry may reach, do not store the places.
+    """
+    stripped = []
+    for place, mutation in zip(_PLACES[: len(mutations)], mutations, strict=True):
+        # Hot path: if the index is the last field, as in most appends, cutting it off saves parsing the mutation.
+        raw = mutation.raw.removesuffix(place)
+        is_last = mutation.observed is None and mutation.merged is None and mutation.takes_back is None
+        is_cut = is_last and len(raw) < len(mutation.raw)
+        stripped.append(Mutation(raw, mutation.operations) if is_cut else mutation_as_asked(mutation, has_place=True))
+    return tuple(stripped)
+
+
+def mutation_as_asked(mutation: Mutation, *, has_place: bool = False) -> Mutation:
+    """Return a mutation without its observations, and without its place in an append if it has one."""
+    if mutation.observed is None and not has_place:
+        return mutation
+    try:
+        message = state_pb2.Mutation.FromString(mutation.raw)
+    except DecodeError as error:
+        raise Malformed(f"a mutation: {error}") from error
+    if mutation.observed is not None:
+        message.ClearField("observed")
+    message.append_index = message.transaction_offset = 0
+    return Mutation(message.SerializeToString(), mutation.operations)  # a fingerprint covers only `raw`
 
 
 def _admitted(

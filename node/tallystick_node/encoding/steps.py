@@ -1,4 +1,4 @@
-"""Check and encode commands on steps and turns, and create their mutations.
+"""Create the mutations of steps and turns, and read their results.
 
 Clients cannot append mutations of these kinds themselves. The payload is a JSON object in a fixed order. The result,
 error or note comes last, as the client wrote it, so that it is found without parsing. Before the result of a completed
@@ -15,37 +15,26 @@ import orjson
 from google.protobuf.message import DecodeError
 
 from tallystick.errors import Invalid
-from tallystick.log.v1 import log_pb2
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
-from tallystick_node.core.checks import check_bytes, check_idempotency, check_name, check_number, check_target
+from tallystick_node.core.checks import check_bytes, check_name, check_number
 from tallystick_node.core.json_values import parse_json
-from tallystick_node.core.steps import StepCommand, StepRecord, StepStatus
+from tallystick_node.core.steps import StepRecord, StepStatus
 from tallystick_node.core.types import Mutation, Operation
-from tallystick_node.encoding.bodies import encode_fields
-from tallystick_node.encoding.causality import admit_observed
 from tallystick_node.encoding.errors import Malformed
-from tallystick_node.encoding.mutations import admit_operations, admit_payloads, find_pieces, serialize_mutation
-
-
-def encode_step_command(command: StepCommand) -> log_pb2.Command:
-    """Encode a command on steps or turns.
-
-    Raises:
-        Invalid: a name or a length breaks a rule.
-    """
-    check_target(command.target)
-    check_bytes("actor", command.actor.encode(), limits.ACTOR_BYTES)
-    check_idempotency(command.idempotency)
-    return encode_fields(command)
-
+from tallystick_node.encoding.mutations import (
+    admit_observed,
+    admit_operations,
+    admit_payloads,
+    find_pieces,
+    serialize_mutation,
+)
 
 STEP_BEGUN: Final = "step.begun"
 STEP_COMPLETED: Final = "step.completed"
 STEP_FAILED: Final = "step.failed"
 TURN_BEGUN: Final = "turn.begun"
 TURN_ENDED: Final = "turn.ended"
-
 _NULL: Final = b"null"
 _REFUSED_CHANGE: Final = "refused_change"
 _parse_mutation: Final = state_pb2.Mutation.FromString

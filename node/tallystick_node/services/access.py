@@ -13,8 +13,8 @@ from tallystick_node.access.permissions import Policy
 from tallystick_node.access.rules import Mode, Rules, check_size, parse_rules
 from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent, AccessResult, SetAccess
-from tallystick_node.encoding.access import with_key
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.access import SqlAccessTables
 

@@ -18,9 +18,8 @@ from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.copies import CopyAgent, CopyResult
 from tallystick_node.core.logs import DeleteResult
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.branches import keyed_deletion, keyed_team, with_fork_key
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.encoding.receipts import with_key
+from tallystick_node.encoding.fingerprints import with_fork_key, with_key
 from tallystick_node.services.logs import WriteOptions
 from tallystick_node.services.replicated_log import (
     BARRIER_TIMEOUT_S,
@@ -103,7 +102,7 @@ class BranchService:
             actor=write.actor,
             from_checkpoint=self._version() >= 2,
         )
-        keyed = keyed_team(command, write.key)  # with the requested position, as in an attempt through an older node
+        keyed = with_key(command, write.key)  # with the requested position, as in an attempt through an older node
         end = await self._transaction_end(position, min(write.timeout_s, BARRIER_TIMEOUT_S))
         return await self._decide(replace(keyed, position=end), write.timeout_s, ForkResult)
 
@@ -117,7 +116,7 @@ class BranchService:
         command = DeleteBranch(
             self._clock_ms(), write.target, expected_seq=write.expected_seq, epoch=epoch, actor=write.actor
         )
-        return await self._decide(keyed_deletion(command, write.key), write.timeout_s, DeleteResult)
+        return await self._decide(with_key(command, write.key), write.timeout_s, DeleteResult)
 
     async def copy(self, write: WriteOptions, name: str) -> CopyResult:
         """Copy the log `write.target` to a new agent.

@@ -24,7 +24,7 @@ from tallystick_node.core.contexts import ContextEvent
 from tallystick_node.core.logs import DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.causality import admit_observed
+from tallystick_node.encoding.mutations import admit_observed
 from tallystick_node.feed.feed import Feed
 from tallystick_node.feed.filter import EventFilter
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog

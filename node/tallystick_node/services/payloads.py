@@ -20,11 +20,11 @@ from tallystick_node.core.payloads import (
     PayloadResult,
     PutChunks,
     PutPayload,
+    check_hashes,
     chunks_of,
     payload_not_found,
 )
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.encoding.payloads import check_hashes
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.payloads import PayloadQueries

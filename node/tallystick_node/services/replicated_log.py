@@ -21,7 +21,7 @@ from tallystick_node.core import limits
 from tallystick_node.core.access import OlderRules
 from tallystick_node.core.state_machine import Outcome
 from tallystick_node.core.types import Refusal
-from tallystick_node.encoding.access import access_field
+from tallystick_node.encoding.commands import access_field
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, StorageError
 

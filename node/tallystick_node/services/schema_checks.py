@@ -34,9 +34,8 @@ from tallystick_node.core.schemas import StateSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Outcome
 from tallystick_node.core.steps import EndStep
 from tallystick_node.core.transactions import Part, Transact
-from tallystick_node.core.types import LogRecord, Refusal, Target
+from tallystick_node.core.types import STATE_KIND, LogRecord, Refusal, Target
 from tallystick_node.encoding.commands import batch_commands, encode_command, encode_request
-from tallystick_node.encoding.mutations import STATE_KIND
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.schemas import SchemaQueries

@@ -16,9 +16,15 @@ import orjson
 from tallystick.errors import Conflict, Invalid, Reason, Unavailable
 from tallystick_node.core.checks import check_name
 from tallystick_node.core.json_values import parse_json
-from tallystick_node.core.schemas import Compatibility, RegisterSchema, SchemaRecord, SchemaResult, Subject
+from tallystick_node.core.schemas import (
+    Compatibility,
+    RegisterSchema,
+    SchemaRecord,
+    SchemaResult,
+    Subject,
+    check_subject,
+)
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.encoding.schemas import check_subject
 from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
 from tallystick_node.schemas.references import has_simple_references

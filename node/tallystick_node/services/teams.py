@@ -23,9 +23,8 @@ from tallystick_node.core.teams import (
 from tallystick_node.core.transactions import Part, Transact, TransactionResult, mutation_offsets
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.encoding.mutations import admit_mutations
-from tallystick_node.encoding.receipts import with_key
-from tallystick_node.encoding.teams import keyed_checkpoint, keyed_transaction
 from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
@@ -112,7 +111,7 @@ class TeamService:
         operations = [each for part in parts for mutation in part.mutations for each in mutation.operations]
         await catch_up_for_adds(self._log, self._version, operations, timeout_s)
         check_adds(self._version(), operations)
-        command = keyed_transaction(self._transaction(namespace, parts, actor), key)
+        command = with_key(self._transaction(namespace, parts, actor), key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
         return unwrap_outcome(
             await self._checks.transact(command, [part.mutations for part in parts], timeout_s), TransactionResult
@@ -151,7 +150,7 @@ class TeamService:
             Refused: AlreadyExists, NotFound, QuotaExceeded, Invalid.
             Unavailable, Undecided: as `transact`.
         """
-        keyed = keyed_checkpoint(command, key)
+        keyed = with_key(command, key)
         stamped = replace(keyed, time_unix_ms=self._clock_ms())
         return await self._log.decide(encode_command(stamped), timeout_s, TeamCheckpointResult)
 

@@ -21,10 +21,11 @@ from tallystick import (
 )
 from tallystick.testing import SimCluster
 from tallystick_node.consensus.replica import Replica
-from tallystick_node.core import state_machine
+from tallystick_node.core import logs
 from tallystick_node.core.logs import Append
-from tallystick_node.core.tables import Tables
+from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.types import Applied
+from tests.support.decisions import decide_by
 
 
 def run(scenario: Callable[[SimCluster], Awaitable[None]], *, nodes: int = 1) -> None:
@@ -41,13 +42,12 @@ def test_an_append_takes_its_checkpoint(version: int, monkeypatch: pytest.Monkey
     """The client sends a second request for it as long as the nodes do not read such appends."""
     monkeypatch.setattr(Replica, "version", version)
     appended: list[Append] = []
-    append = state_machine._append
 
     def recorded(tables: Tables, command: Append) -> Applied:
         appended.append(command)
-        return append(tables, command)
+        return logs.append(tables, command)
 
-    monkeypatch.setattr(state_machine, "_append", recorded)
+    decide_by(monkeypatch, Append, recorded)
 
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(actor="me") as client:

@@ -12,11 +12,12 @@ from tallystick.testing import SimCluster
 from tallystick_node.core import teams as cuts
 from tallystick_node.core import transactions
 from tallystick_node.core.editable_state import EditableState
-from tallystick_node.core.tables import Tables
+from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.teams import TeamMember
 from tallystick_node.core.transactions import Transact, TransactionResult
 from tallystick_node.core.types import Applied, LogRecord
 from tests.seeds.features.teams import Ledger, TeamRecords, TransferClient, broken
+from tests.support.decisions import decide_by
 
 SECONDS = 20.0
 NODES = ("a",)
@@ -63,7 +64,7 @@ def test_a_part_of_a_transaction_that_was_refused_is_found(monkeypatch: pytest.M
 
 @pytest.mark.slow
 def test_a_transaction_that_is_half_written_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    decide = transactions.decide
+    decide = transactions.transact
 
     def without_the_last(tables: Tables, command: Transact) -> Applied:
         if command.idempotency is None or command.idempotency.key == "begin":
@@ -74,7 +75,7 @@ def test_a_transaction_that_is_half_written_is_found(monkeypatch: pytest.MonkeyP
             return applied
         return applied._replace(outcome=replace(done, parts=(*done.parts, done.parts[-1])))
 
-    monkeypatch.setattr(transactions, "decide", without_the_last)
+    decide_by(monkeypatch, Transact, without_the_last)
     _, complaints = lived()
     assert any("parts" in complaint for complaint in complaints)
 
@@ -82,10 +83,8 @@ def test_a_transaction_that_is_half_written_is_found(monkeypatch: pytest.MonkeyP
 @pytest.mark.slow
 def test_a_retry_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both payers ask for the beginning with one key."""
-    decide = transactions.decide
-    monkeypatch.setattr(
-        transactions, "decide", lambda tables, command: decide(tables, replace(command, idempotency=None))
-    )
+    decide = transactions.transact
+    decide_by(monkeypatch, Transact, lambda tables, command: decide(tables, replace(command, idempotency=None)))
     _, complaints = lived()
     assert any("2 times" in complaint for complaint in complaints)
 
@@ -93,8 +92,8 @@ def test_a_retry_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.slow
 def test_a_retry_that_is_known_only_in_its_first_order_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in version 1."""
-    decide = transactions.decide
-    monkeypatch.setattr(transactions, "decide", lambda tables, command: decide(tables, replace(command, version=0)))
+    decide = transactions.transact
+    decide_by(monkeypatch, Transact, lambda tables, command: decide(tables, replace(command, version=0)))
     _, complaints = lived()
     assert any("2 times" in complaint for complaint in complaints)
 

@@ -13,9 +13,10 @@ from tallystick.testing import SimCluster
 from tallystick_node.consensus.cluster_clock import ClusterClock
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import transactions
-from tallystick_node.core.tables import Tables
+from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.transactions import Transact
 from tallystick_node.core.types import Applied
+from tests.support.decisions import decide_by
 
 Transfer = Sequence[tuple[str, int]]
 """Agents, each with the amount that it gets."""
@@ -118,13 +119,13 @@ def test_a_retry_is_not_checked_against_newer_schemas() -> None:
 
 def test_a_retry_after_an_upgrade_of_the_cluster_has_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     versions: list[int] = []
-    decide = transactions.decide
+    decide = transactions.transact
 
     def recorded(tables: Tables, command: Transact) -> Applied:
         versions.append(command.version)
         return decide(tables, command)
 
-    monkeypatch.setattr(transactions, "decide", recorded)
+    decide_by(monkeypatch, Transact, recorded)
 
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

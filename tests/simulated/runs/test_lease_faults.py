@@ -9,7 +9,7 @@ import pytest
 
 from tallystick_node.core import leases as core
 from tallystick_node.core.leases import AcquireLease, ExpireLease, LeaseChange, LeaseRecord
-from tallystick_node.core.tables import Tables
+from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.types import Applied
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tests.seeds.seed import Plan, SeedFailed, SeedPassed, run_seed

@@ -25,7 +25,7 @@ from tests.unit.core.memory_schemas import MemorySchemas
 
 
 class MemoryContexts:
-    """An implementation of `tallystick_node.core.tables.ContextTables`."""
+    """An implementation of `tallystick_node.core.state_machine.ContextTables`."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, ContextRecord] = {}
@@ -79,7 +79,7 @@ class MemoryContexts:
 
 
 class MemoryLeases:
-    """An implementation of `tallystick_node.core.tables.LeaseTables`."""
+    """An implementation of `tallystick_node.core.state_machine.LeaseTables`."""
 
     def __init__(self) -> None:
         self.records: dict[Target, LeaseRecord] = {}
@@ -101,7 +101,7 @@ class MemoryLeases:
 
 
 class MemorySteps:
-    """An implementation of `tallystick_node.core.tables.StepTables`."""
+    """An implementation of `tallystick_node.core.state_machine.StepTables`."""
 
     def __init__(
         self, line: Callable[[LogRecord], list[tuple[LogRecord, int]]], numbers_of: Callable[[str, str], set[int]]
@@ -148,7 +148,7 @@ class MemorySteps:
 
 
 class MemoryBranches:
-    """An implementation of `tallystick_node.core.tables.BranchTables`: looks at all events."""
+    """An implementation of `tallystick_node.core.state_machine.BranchTables`: looks at all events."""
 
     def __init__(self, tables: MemoryTables) -> None:
         self._tables = tables
@@ -223,7 +223,7 @@ class MemoryBranches:
 
 
 class MemoryTeams:
-    """An implementation of `tallystick_node.core.tables.TeamTables`."""
+    """An implementation of `tallystick_node.core.state_machine.TeamTables`."""
 
     def __init__(self, events: list[Event]) -> None:
         self._events = events
@@ -307,7 +307,7 @@ class MemoryMerges:
 
 
 class MemoryTables:
-    """An implementation of `tallystick_node.core.tables.Tables`. `operations`: those of what a branch replays."""
+    """An implementation of the core's `Tables`. `operations`: those of what a branch replays."""
 
     def __init__(self) -> None:
         self.contexts = MemoryContexts()

@@ -13,14 +13,13 @@ from tallystick_node.core.payloads import (
     ChunkRef,
     ChunksResult,
     CollectPayloads,
-    PayloadCommand,
-    PayloadOutcome,
     PayloadResult,
     PutChunks,
     PutPayload,
     manifest_of,
     payload_id,
 )
+from tallystick_node.core.state_machine import Command, Outcome
 from tests.unit.core.memory_tables import MemoryTables
 
 PAYLOAD_VERBS: Final = {"chunks", "payload", "collect"}
@@ -39,7 +38,7 @@ def payload_of(word: str) -> str:
     return re.sub("<(.*?)>", lambda found: payload_id(manifest(found[1])).hex(), word)
 
 
-def payload_command(verb: str, words: list[str]) -> PayloadCommand:
+def payload_command(verb: str, words: list[str]) -> Command:
     """`chunks WORD ...`, `payload WORD+WORD`, `collect BEFORE LIMIT`, each with `time=T` and `ns=NAMESPACE`."""
     options = dict(word.split("=", 1) for word in words if "=" in word)
     rest = [word for word in words if "=" not in word]
@@ -53,7 +52,7 @@ def payload_command(verb: str, words: list[str]) -> PayloadCommand:
             return CollectPayloads(time_unix_ms, namespace, int(rest[0]), int(rest[1]))
 
 
-def show_stored(done: PayloadOutcome) -> str:
+def show_stored(done: Outcome) -> str:
     replayed = " (replayed)" if done.replayed else ""
     match done:
         case ChunksResult():

@@ -9,19 +9,18 @@ from tallystick_node.core.retention import (
     CompactResult,
     PinCheckpoint,
     PinResult,
-    RetentionCommand,
-    RetentionOutcome,
     RetentionPolicy,
     RetentionResult,
     SetRetention,
 )
+from tallystick_node.core.state_machine import Command, Outcome
 from tallystick_node.core.types import Target
 from tests.unit.core.memory_tables import MemoryTables
 
 RETENTION_VERBS: Final = {"retain", "compact", "pin", "unpin"}
 
 
-def retention_command(tables: MemoryTables, verb: str, words: list[str]) -> RetentionCommand:
+def retention_command(tables: MemoryTables, verb: str, words: list[str]) -> Command:
     """`retain NAMESPACE MUTATIONS [archive=A]`, `compact AGENT BELOW [hash=wrong]`, `pin AGENT NAME`, `unpin ...`.
 
     `branch=B` and `time=T` fit each that names an agent.
@@ -42,7 +41,7 @@ def retention_command(tables: MemoryTables, verb: str, words: list[str]) -> Rete
             return PinCheckpoint(time_unix_ms, target, last, verb == "pin", "me")
 
 
-def show_retention(done: RetentionOutcome) -> str:
+def show_retention(done: Outcome) -> str:
     match done:
         case RetentionResult():
             text = f"{done.record.namespace} keeps {done.record.policy.max_mutations}, time {done.record.time_unix_ms}"

@@ -10,13 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tallystick_node.core.teams import (
-    ContextCursor,
-    DeleteTeamCheckpoint,
-    TakeTeamCheckpoint,
-    TeamCheckpointResult,
-    TeamCommand,
-)
+from tallystick_node.core.state_machine import Command
+from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint, TeamCheckpointResult
 from tallystick_node.core.transactions import Part, Transact, TransactionResult
 from tallystick_node.core.types import MAIN, Idempotency, Mutation, Target
 from tests.unit.core.memory_tables import MemoryTables
@@ -24,7 +19,7 @@ from tests.unit.core.memory_tables import MemoryTables
 TEAM_VERBS = {"transact", "cut", "uncut"}
 
 
-def team_command(verb: str, words: list[str], mutations: Callable[[list[str]], tuple[Mutation, ...]]) -> TeamCommand:
+def team_command(verb: str, words: list[str], mutations: Callable[[list[str]], tuple[Mutation, ...]]) -> Command:
     options = dict(word.split("=", 1) for word in words if "=" in word.split(":", 1)[0])
     rest = [word for word in words if "=" not in word.split(":", 1)[0]]
     time_unix_ms = int(options.get("time", "1000"))

@@ -29,9 +29,8 @@ from tallystick_node.core.logs import DeleteAgent
 from tallystick_node.core.retention import CompactLog, PinCheckpoint, RetentionPolicy, SetRetention
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Operation, OperationKind, Refusal
-from tallystick_node.encoding import access
 from tallystick_node.encoding.commands import decode_commands, encode_command
-from tallystick_node.encoding.receipts import with_key
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
 from tallystick_node.storage.state.verify import verify
@@ -100,7 +99,7 @@ def command_of(database, verb, words, options):
             DeleteCheckpoints(START_MS, of, tuple(rest), "missing" in options, None, seq, epoch), key
         ),
         "compact": lambda: compaction(database, of, int(rest[0]), options.get("archive", "")),
-        "access": lambda: access.with_key(SetAccess(START_MS, first.encode(), int(rest[0])), key),
+        "access": lambda: with_key(SetAccess(START_MS, first.encode(), int(rest[0])), key),
         "copy": lambda: with_key(CopyAgent(START_MS, of, rest[0], expected_seq=seq), key),
     }
     return makers[verb]()

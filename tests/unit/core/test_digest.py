@@ -7,12 +7,11 @@ import typing
 
 import pytest
 
-from tallystick_node.core.digest import START_DIGEST, extend_digest
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.payloads import PayloadEvent
 from tallystick_node.core.retention import RetentionPolicy
 from tallystick_node.core.schemas import Subject, SubjectKind
-from tallystick_node.core.state_machine import Event
+from tallystick_node.core.state_machine import START_DIGEST, Event, extend_digest
 from tallystick_node.core.types import Applied, Target
 
 KINDS = typing.get_args(Event)

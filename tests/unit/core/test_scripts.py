@@ -50,7 +50,7 @@ from tallystick_node.core.logs import Append, AppendResult, Checkpoint, Checkpoi
 from tallystick_node.core.payloads import ChunksResult, CollectResult, PayloadResult, find_payload_ids
 from tallystick_node.core.retention import CompactResult, PinResult, RetentionResult
 from tallystick_node.core.schemas import SchemaResult
-from tallystick_node.core.state_machine import Command, ContextCommand, apply
+from tallystick_node.core.state_machine import Command, apply
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand, StepResult, TurnResult
 from tallystick_node.core.teams import TeamCheckpointDeleteResult, TeamCheckpointResult
 from tallystick_node.core.transactions import Transact, TransactionResult
@@ -209,7 +209,7 @@ def _run_schema_line(tables: MemoryTables, words: list[str]) -> str:
     return _show(applied)
 
 
-def _context_command(verb: str, words: list[str]) -> ContextCommand:
+def _context_command(verb: str, words: list[str]) -> Command:
     options = dict(word.split("=", 1) for word in words if "=" in word)
     first, *rest = [word for word in words if "=" not in word]
     time_unix_ms, namespace = int(options.get("time", "1000")), options.get("ns", "demo")

@@ -10,16 +10,20 @@ from tallystick.errors import Invalid, Reason
 from tallystick.v1 import common_pb2, state_pb2
 from tallystick_node.core import limits
 from tallystick_node.core.causality import ObservedLog
-from tallystick_node.core.logs import Append, Checkpoint
-from tallystick_node.core.state_machine import AgentCommand
+from tallystick_node.core.logs import AgentCommand, Append, Checkpoint
 from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, StepCommand
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Mutation
-from tallystick_node.encoding.causality import without_observed_logs
-from tallystick_node.encoding.commands import decode_commands, encode_command, encode_request, fingerprint
+from tallystick_node.encoding.commands import (
+    decode_commands,
+    encode_command,
+    encode_request,
+    fingerprint,
+    without_observed_logs,
+)
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.encoding.mutations import admit_mutations, decode_mutation, validate_mutation
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation, turn_begun_mutation
-from tallystick_node.encoding.teams import keyed_transaction
 from tests.unit.storage.state.helpers import START_MS, target
 
 READ = common_pb2.Observed(
@@ -112,9 +116,7 @@ def test_a_request_is_the_same_whatever_was_read(at: int) -> None:
 
 
 def test_a_transaction_is_too() -> None:
-    keyed = [
-        keyed_transaction(Transact(START_MS, (Part(target(), (note(observed),)),)), "key") for observed in (None, READ)
-    ]
+    keyed = [with_key(Transact(START_MS, (Part(target(), (note(observed),)),)), "key") for observed in (None, READ)]
     fingerprints = [each.idempotency.fingerprint for each in keyed if each.idempotency is not None]
     assert len(fingerprints) == 2
     assert fingerprints[0] == fingerprints[1]

@@ -21,13 +21,12 @@ from tallystick_node.core.contexts import (
     StartEpoch,
 )
 from tallystick_node.core.leases import AcquireLease, ExpireLease, LeaseCommand, ReleaseLease, RenewLease
-from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
+from tallystick_node.core.logs import AgentCommand, Append, Checkpoint, DeleteAgent
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind
-from tallystick_node.core.state_machine import AgentCommand, Command, ContextCommand
-from tallystick_node.core.teams import ContextCursor, TakeTeamCheckpoint, TeamCommand
+from tallystick_node.core.state_machine import Command
+from tallystick_node.core.teams import ContextCursor, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Target
-from tallystick_node.encoding.branches import with_fork_key
 from tallystick_node.encoding.commands import (
     batch_commands,
     decode_commands,
@@ -36,8 +35,8 @@ from tallystick_node.encoding.commands import (
     fingerprint,
 )
 from tallystick_node.encoding.errors import Malformed, UnsupportedFormat
+from tallystick_node.encoding.fingerprints import with_fork_key, with_key
 from tallystick_node.encoding.mutations import admit_mutations, decode_mutation, validate_mutation
-from tallystick_node.encoding.teams import keyed_checkpoint, keyed_transaction
 
 SET = state_pb2.OPERATION_KIND_SET
 GUID = bytes(range(16))
@@ -71,7 +70,7 @@ COMMANDS: list[AgentCommand] = [
 ]
 
 
-CONTEXT_COMMANDS: list[ContextCommand] = [
+CONTEXT_COMMANDS: list[Command] = [
     CreateContext(7, "n", "c", GUID),
     CreateContext(7, "n", "c", GUID, b"{}", b"seed", "me"),
     DeleteContext(7, "n", "c"),
@@ -106,7 +105,7 @@ BRANCH_COMMANDS: list[BranchCommand] = [
 
 
 ONE = admit_mutations([mutation(operation())])
-TEAM_COMMANDS: list[TeamCommand] = [
+TEAM_COMMANDS: list[Command] = [
     Transact(7, (Part(Target("n", "a"), ONE),)),
     Transact(7, (Part(Target("n", "a"), ONE * 2, 0, 3), Part(Target("n", "a", "b"), ONE, 9)), KEY, "me"),
     Transact(7, (Part(Target("n", "a"), ONE),), KEY, fingerprint=b"s" * 16, version=2),
@@ -271,7 +270,7 @@ def test_a_request_s_key_has_a_limit() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_a_context_command_must_not_be(command: ContextCommand, reason: Reason, field: str) -> None:
+def test_what_a_context_command_must_not_be(command: Command, reason: Reason, field: str) -> None:
     with pytest.raises(Invalid) as refused:
         encode_command(command)
     assert (refused.value.reason, refused.value.metadata["field"]) == (reason, field)
@@ -387,7 +386,7 @@ CUT = TakeTeamCheckpoint(7, "n", "cut", b"")
         (replace(CUT, contexts=(ContextCursor("c", bytes(64 * 1024 + 1)),)), "cursor"),
     ],
 )
-def test_what_breaks_a_rule_of_teams_is_refused(command: TeamCommand, field: str) -> None:
+def test_what_breaks_a_rule_of_teams_is_refused(command: Command, field: str) -> None:
     with pytest.raises(Invalid) as refused:
         encode_command(command)
     assert refused.value.metadata["field"] == field
@@ -395,9 +394,9 @@ def test_what_breaks_a_rule_of_teams_is_refused(command: TeamCommand, field: str
 
 def test_a_transaction_is_known_again_by_what_it_asks() -> None:
     """Not by when, by whom, or under which lease; but by its parts and where they expect their logs to end."""
-    first = keyed_transaction(Transact(7, (PART, Part(Target("n", "b"), ONE)), None, "me"), "k")
+    first = with_key(Transact(7, (PART, Part(Target("n", "b"), ONE)), None, "me"), "k")
     leased = tuple(part._replace(epoch=3) for part in first.parts)
-    same = keyed_transaction(Transact(8, leased, None, "you"), "k")
+    same = with_key(Transact(8, leased, None, "you"), "k")
     assert first.idempotency is not None
     assert first.idempotency == same.idempotency
     for other in (
@@ -405,8 +404,8 @@ def test_a_transaction_is_known_again_by_what_it_asks() -> None:
         Transact(7, first.parts[:1]),
         Transact(7, (PART._replace(expected_seq=0), *first.parts[1:])),
     ):
-        assert keyed_transaction(other, "k").idempotency != first.idempotency
-    assert keyed_transaction(first, "") == first
+        assert with_key(other, "k").idempotency != first.idempotency
+    assert with_key(first, "") == first
 
 
 def test_a_transaction_is_known_again_in_another_order() -> None:
@@ -419,7 +418,7 @@ def test_a_transaction_is_known_again_in_another_order() -> None:
             messages = [mutation(operation()) for _ in range(mutations)]
             made.append(Part(target, admit_mutations(messages, offset) if messages else (), 4))
             offset += mutations
-        return keyed_transaction(Transact(7, tuple(made)), "k")
+        return with_key(Transact(7, tuple(made)), "k")
 
     transactions = [keyed(*order) for order in ((0, 1, 2, 3), (1, 0, 3, 2), (1, 2, 0, 3), (0, 3, 2, 1))]
     assert len({each.fingerprint for each in transactions}) == 1
@@ -446,16 +445,13 @@ def test_an_append_is_known_again_with_or_without_its_checkpoint() -> None:
 
 
 def test_a_cut_is_known_again_by_its_key() -> None:
-    first = keyed_checkpoint(CUT, "k")
-    assert (
-        keyed_checkpoint(replace(CUT, time_unix_ms=8, actor="you", fingerprint=b"x"), "k").fingerprint
-        == first.fingerprint
-    )
+    first = with_key(CUT, "k")
+    assert with_key(replace(CUT, time_unix_ms=8, actor="you", fingerprint=b"x"), "k").fingerprint == first.fingerprint
     assert len(first.fingerprint) == 16
     for other in (
-        keyed_checkpoint(CUT, "l"),
-        keyed_checkpoint(replace(CUT, prefix="a"), "k"),
-        keyed_checkpoint(CUT, ""),
+        with_key(CUT, "l"),
+        with_key(replace(CUT, prefix="a"), "k"),
+        with_key(CUT, ""),
     ):
         assert other.fingerprint != first.fingerprint
 
@@ -470,5 +466,5 @@ def test_places_in_an_append_are_noted_by_the_node_and_are_no_part_of_the_reques
     assert [state_pb2.Mutation.FromString(each.raw).transaction_offset for each in noted] == [0, 0, 0]
     target = Target("n", "a")
     assert fingerprint(Append(1, target, noted)) == fingerprint(Append(1, target, older))
-    keys = [keyed_transaction(Transact(1, (Part(target, made),)), "k").idempotency for made in (noted, older)]
+    keys = [with_key(Transact(1, (Part(target, made),)), "k").idempotency for made in (noted, older)]
     assert keys[0] == keys[1]

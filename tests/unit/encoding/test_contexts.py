@@ -17,13 +17,13 @@ from tallystick_node.core.contexts import (
     SealContext,
     StartEpoch,
 )
-from tallystick_node.core.state_machine import ContextCommand
+from tallystick_node.core.state_machine import Command
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.storage.state.database import Database
 
 GUID = bytes(range(16))
-HISTORY: list[tuple[ContextCommand, str]] = [
+HISTORY: list[tuple[Command, str]] = [
     (
         CreateContext(7, "demo", "plan", GUID, b"{}", b"seed", "me"),
         "0807322c0a0464656d6f1204706c616e1a10000102030405060708090a0b0c0d0e0f22026d652a027b7d320473656564",
@@ -70,7 +70,7 @@ DIGEST = "cb3c26b6a82f7e9da812f2c35f040680d63b8db4276280fe7eb45520973d0820"
 
 
 @pytest.mark.parametrize(("command", "written"), HISTORY, ids=lambda each: type(each).__name__)
-def test_a_command_is_these_bytes(command: ContextCommand, written: str) -> None:
+def test_a_command_is_these_bytes(command: Command, written: str) -> None:
     assert encode_command(command).hex() == written
     assert decode_commands(bytes.fromhex(written)) == [command]
 

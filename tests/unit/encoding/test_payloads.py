@@ -11,7 +11,6 @@ from tallystick_node.core.logs import Checkpoint
 from tallystick_node.core.payloads import (
     ChunkRef,
     CollectPayloads,
-    PayloadCommand,
     PutChunks,
     PutPayload,
     chunks_of,
@@ -29,7 +28,7 @@ IDS = [bytes([number] * 32) for number in range(3)]
 NAMES = [b'{"$payload":"%s","size_bytes":1}' % each.hex().encode() for each in IDS]
 MANIFEST = manifest_of([ChunkRef(IDS[0], 1), ChunkRef(IDS[1], limits.CHUNK_BYTES)])
 
-COMMANDS: list[PayloadCommand] = [
+COMMANDS: list[Command] = [
     PutChunks(7, "n", (b"one", b"two"), "me"),
     PutPayload(7, "n", MANIFEST, "me"),
     PutPayload(7, "n", b""),
@@ -38,7 +37,7 @@ COMMANDS: list[PayloadCommand] = [
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_commands_round_trip(command: PayloadCommand) -> None:
+def test_commands_round_trip(command: Command) -> None:
     assert decode_commands(encode_command(command)) == [command]
 
 

@@ -47,8 +47,6 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
-from tallystick_node.encoding import access, receipts
-from tallystick_node.encoding.branches import keyed_deletion, keyed_team, with_fork_key
 from tallystick_node.encoding.commands import (
     batch_commands,
     decode_commands,
@@ -56,6 +54,7 @@ from tallystick_node.encoding.commands import (
     encode_request,
     fingerprint,
 )
+from tallystick_node.encoding.fingerprints import with_fork_key, with_key
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.encoding.steps import (
     completed_mutation,
@@ -63,7 +62,6 @@ from tallystick_node.encoding.steps import (
     turn_begun_mutation,
     turn_ended_mutation,
 )
-from tallystick_node.encoding.teams import keyed_checkpoint, keyed_transaction
 from tallystick_node.storage.state.snapshots import SnapshotPositions
 from tallystick_node.storage.state.sql_schema import open_sql
 from tallystick_node.storage.state.tables import SqlTables
@@ -158,19 +156,13 @@ def fingerprints(command):
             return [fingerprint(command), encode_request(command, "key")]
         case Fork():
             return [with_fork_key(command, "key", "head").idempotency.fingerprint]
-        case ForkTeam():
-            return [keyed_team(command, "key").idempotency.fingerprint]
-        case DeleteBranch():
-            return [keyed_deletion(command, "key").idempotency.fingerprint]
         case Transact():
-            keyed = keyed_transaction(command, "key")
+            keyed = with_key(command, "key")
             return [keyed.idempotency.fingerprint, keyed.fingerprint]
         case TakeTeamCheckpoint():
-            return [keyed_checkpoint(command, key).fingerprint for key in ("key", "")]
-        case SetAccess():
-            return [access.with_key(command, "key").idempotency.fingerprint]
-        case DeleteAgents() | DeleteCheckpoints() | CopyAgent():
-            return [receipts.with_key(command, "key").idempotency.fingerprint]
+            return [with_key(command, key).fingerprint for key in ("key", "")]
+        case ForkTeam() | DeleteBranch() | SetAccess() | DeleteAgents() | DeleteCheckpoints() | CopyAgent():
+            return [with_key(command, "key").idempotency.fingerprint]
     assert isinstance(command, EraseAgent) or not hasattr(command, "idempotency")  # that of an erasure is a constant
     return []
 
@@ -193,7 +185,7 @@ def store(tables, log, event):
         case ForkedEvent():
             tables.add_branch(log, event)
         case CompactedEvent() | PinnedEvent():
-            tables.add_retention_event(log.number, event)
+            tables.add_log_event(log.number, event)
         case CheckpointDeletedEvent():
             tables.checkpoint_deletions.add_events(log, [event])
         case _:

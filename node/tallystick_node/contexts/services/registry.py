@@ -34,13 +34,13 @@ from tallystick_node.core.contexts import (
     VersionRecord,
     VersionResult,
     WriterIdsResult,
+    check_context_name,
     not_found,
 )
 from tallystick_node.core.json_values import parse_json
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.encoding.contexts import check_context_name
 from tallystick_node.services import visible
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, unrestricted, visible_page

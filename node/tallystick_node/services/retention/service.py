@@ -26,7 +26,7 @@ from tallystick_node.core.retention import (
 )
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.commands import encode_command
-from tallystick_node.encoding.receipts import with_key
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.retention import RetentionQueries
 

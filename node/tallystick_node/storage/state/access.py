@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Final
 
 from tallystick_node.core.access import AccessEvent
+from tallystick_node.core.state_machine import EVENTS
 from tallystick_node.storage.checksums import check_sum, key_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection
 from tallystick_node.storage.state.events import find_event
-from tallystick_node.storage.state.sql_schema import ACCESS
 
 _ROW: Final = (0, "access")
 """Log number and key. The row's number is the highest possible, so that it is not removed with old receipts."""
@@ -57,7 +57,9 @@ class SqlAccessTables:
 def check_access(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError unless the access document and the row with its position both exist, or neither."""
     position = _stored_position(sql)
-    if sql.rows("SELECT position FROM events WHERE kind = ? LIMIT 2", (ACCESS,)) != ([(position,)] if position else []):
+    if sql.rows("SELECT position FROM events WHERE kind = ? LIMIT 2", (EVENTS[AccessEvent].kind,)) != (
+        [(position,)] if position else []
+    ):
         raise DatabaseDamagedError(sql.path, "the access document has no matching row in another table")
 
 

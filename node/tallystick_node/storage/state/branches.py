@@ -24,7 +24,7 @@ from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 
 
 class SqlBranchTables:
-    """SQLite implementation of `tallystick_node.core.tables.BranchTables`.
+    """SQLite implementation of `tallystick_node.core.state_machine.BranchTables`.
 
     Args:
         flush: writes buffered rows to the database.

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 import orjson
 
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
-from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.logs import CheckpointEvent, MutationEvent
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import LogRecord
@@ -21,14 +20,8 @@ from tallystick_node.storage.checksums import checksum_names, event_sum, row_sum
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import ancestry, newest_checkpoint, own_mutation
 from tallystick_node.storage.state.anchors import kept_state, point_at
-from tallystick_node.storage.state.events import REMAINS_SELECT, event_of
-from tallystick_node.storage.state.rows.checkpoints import (
-    CHECKPOINT_SELECT,
-    checkpoint_deleted_body,
-    checkpoint_of,
-    checkpoint_remains_body,
-)
-from tallystick_node.storage.state.sql_schema import CHECKPOINT_DELETED, CHECKPOINT_REMAINS
+from tallystick_node.storage.state.events import CHECKPOINT_REMAINS, REMAINS_SELECT, event_of
+from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_body
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.tables import SqlTables
@@ -72,7 +65,7 @@ class SqlCheckpointDeletionTables:
         rows = [(event.position, log.number, row_sum(event.position, log.number)) for event in events]
         self._sql.execute_many("INSERT INTO retention_events VALUES (?, ?, ?)", rows)
         for event in events:
-            self._tables.add_log_event(log.number, CHECKPOINT_DELETED, event, NO_HASH, checkpoint_deleted_body(event))
+            self._tables.add_log_event(log.number, event)
 
     def used_payloads(self, log: LogRecord, seq: int) -> Collection[bytes]:
         texts = [

@@ -42,7 +42,7 @@ _CONTEXT_UPSERT: Final = (
 
 
 class SqlContextTables:
-    """SQLite implementation of `tallystick_node.core.tables.ContextTables`."""
+    """SQLite implementation of `tallystick_node.core.state_machine.ContextTables`."""
 
     def __init__(self, sql: SqliteConnection) -> None:
         self._sql = sql

@@ -18,13 +18,12 @@ from tallystick_node.storage.checksums import check_sum, checksum_names, event_s
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry, mutations_after
-from tallystick_node.storage.state.events import find_event
+from tallystick_node.storage.state.events import MUTATION, find_event
 from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of
 from tallystick_node.storage.state.rows.payloads import check_reference, reference_row
 from tallystick_node.storage.state.rows.schemas import STATE_VERSION_SELECT, state_version_of
 from tallystick_node.storage.state.rows.steps import STEP_COLUMNS, TURN_SELECT, step_of, turn_of
 from tallystick_node.storage.state.snapshots import marks_of_branch
-from tallystick_node.storage.state.sql_schema import MUTATION
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.tables import SqlTables
@@ -32,26 +31,34 @@ if TYPE_CHECKING:
 # Conditions on the rows of one log of an ancestry: ?1 is its number, ?2 the seq of the anchor, ?3 the last shared seq,
 # and ?4 the position before which checkpoints are shared. Each query has all four, by `_ALL`.
 _ALL: Final = "?4 > 0"
+
 _MUTATIONS: Final = f"kind = 1 AND log = ?1 AND seq > ?2 AND seq <= ?3 AND {_ALL}"
+
 _CHECKPOINTS: Final = (
     "c.log = ?1 AND c.seq <= ?3 AND c.position < ?4"
     " AND (c.seq >= ?2 OR c.position IN (SELECT checkpoint FROM pins WHERE log = ?1))"
 )
+
 _STEPS: Final = f"s.log = ?1 AND s.begun_seq <= ?3 AND {_ALL}"
+
 _TURNS: Final = (
     f"log = ?1 AND begun_seq <= ?3 AND {_ALL} AND begun_seq >="  # noqa: S608
     " (SELECT coalesce(max(begun_seq), 0) FROM turns WHERE log = ?1 AND begun_seq <= min(?2, ?3))"
 )
+
 _UP_TO: Final = f"log = ?1 AND seq <= ?3 AND {_ALL}"
+
 _CHECKPOINT_SIZES: Final = (
     "SELECT length(c.metadata) + length(c.pending_calls) + length(e.body) AS size FROM checkpoints AS c"  # noqa: S608
     f" JOIN events AS e ON e.position = c.position WHERE {_CHECKPOINTS}"
 )
+
 _STEP_SIZES: Final = (
     "SELECT coalesce(length(r.body), length(e.body), 0) AS size FROM steps AS s"  # noqa: S608
     " LEFT JOIN remains AS r ON r.position = s.ended_position"
     f" LEFT JOIN events AS e ON e.position = s.ended_position AND s.ended_seq <= ?2 WHERE {_STEPS}"
 )
+
 _SIZES: Final = (
     f"SELECT length(body) AS size FROM events WHERE {_MUTATIONS}",  # noqa: S608
     _CHECKPOINT_SIZES,

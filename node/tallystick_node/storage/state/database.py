@@ -16,8 +16,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from tallystick_node.core.digest import extend_digest
-from tallystick_node.core.state_machine import Command, apply
+from tallystick_node.core.state_machine import Command, apply, extend_digest
 from tallystick_node.core.types import Applied, LogRecord
 from tallystick_node.storage import limits
 from tallystick_node.storage.disk_failures import forget_cached

@@ -1,72 +1,50 @@
-"""Decode events from rows of the database.
+"""Events as rows of the database.
 
-A row of `events` has the fields that all events share. Checkpoints and deletions have further fields in their own
-tables. Other events have them in the column `body`, where a checkpoint has the logs that its writer had read.
+A row of `events` has the fields that all events share, and `core.state_machine.EVENTS` says where the others go.
+Checkpoints and deletions have further fields in tables of their own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import cache
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar, cast, get_type_hints
+
+import orjson
 
 from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent
-from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
-from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
-from tallystick_node.core.contexts import ContextEvent, WriterIdsEvent
-from tallystick_node.core.leases import LeaseEvent
+from tallystick_node.core.branches import BranchDeletedEvent
+from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
-from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
-from tallystick_node.core.retention import CompactedEvent, PinnedEvent, RetentionEvent
-from tallystick_node.core.schemas import SchemaEvent
-from tallystick_node.core.state_machine import Event
-from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent
+from tallystick_node.core.state_machine import EVENTS, Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.mutations import mutations_before
-from tallystick_node.storage.checksums import check_event
+from tallystick_node.storage.checksums import check_event, event_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
-from tallystick_node.storage.state.rows.checkpoints import (
-    CHECKPOINT_SELECT,
-    checkpoint_deleted_of,
-    checkpoint_of,
-    checkpoint_remains_of,
-)
-from tallystick_node.storage.state.rows.contexts import context_decided_of, writers_allocated_of
-from tallystick_node.storage.state.rows.leases import lease_decided_of
-from tallystick_node.storage.state.rows.payloads import payload_decided_of, payloads_collected_of
-from tallystick_node.storage.state.rows.retention import checkpoint_pinned_of, log_compacted_of, retention_set_of
-from tallystick_node.storage.state.rows.schemas import schema_registered_of
-from tallystick_node.storage.state.rows.teams import team_checkpoint_deleted_of, team_checkpoint_taken_of
-from tallystick_node.storage.state.sql_schema import (
-    ACCESS,
-    BRANCH_DELETED,
-    CHECKPOINT,
-    CHECKPOINT_DELETED,
-    CHECKPOINT_REMAINS,
-    COMPACTED,
-    CONTEXT,
-    DELETION,
-    FORK,
-    LEASE,
-    MUTATION,
-    PAYLOAD,
-    PAYLOADS_COLLECTED,
-    PINNED,
-    RETENTION,
-    SCHEMA,
-    TEAM_CHECKPOINT,
-    TEAM_CHECKPOINT_DELETED,
-    WRITERS,
-)
+from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_of
 
-EventRow: TypeAlias = tuple[int, int, int, int, int, str, bytes | bytearray, bytes | bytearray, int]
+StoredEvent: TypeAlias = tuple[int, int, int, int, int, str, bytes | bytearray, bytes | bytearray, int]
 """The columns of `events`."""
+
+_EventT = TypeVar("_EventT", bound=Event)
+
+MUTATION: Final = EVENTS[MutationEvent].kind
+"""Value of `events.kind` for a mutation. Queries must contain the number itself to use the partial index."""
+
+CHECKPOINT_REMAINS: Final = 19
+"""Only in `remains`: a removed checkpoint that an idempotency key refers to, without its content."""
+
+_CHECKPOINT: Final = EVENTS[CheckpointEvent].kind
+_DELETIONS: Final = frozenset({EVENTS[DeletedEvent].kind, EVENTS[BranchDeletedEvent].kind})
+_CLASSES: Final = {row.kind: each for each, row in EVENTS.items()}
 
 _ROWS_AT_ONCE: Final = 50
 """Rows of one INSERT, which saves a quarter of the time of each. `OR FAIL` saves the journal of the statement."""
+
 _VALUES: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _INSERT: Final = f"INSERT INTO events VALUES {_VALUES}"  # noqa: S608
 _INSERT_MANY: Final = "INSERT OR FAIL INTO events VALUES " + ", ".join([_VALUES] * _ROWS_AT_ONCE)  # noqa: S608
@@ -97,52 +75,50 @@ def event_of(sql: SqliteConnection, row: Row) -> Event:
     *columns, stored, namespace, agent, branch = row
     position, log, kind, seq, time_unix_ms, actor, hash_, body = columns
     names: Row = (namespace, agent, branch)
-    if kind in {DELETION, BRANCH_DELETED}:
+    if kind in _DELETIONS:
         names = sql.row("SELECT namespace, agent, branch FROM deletions WHERE position = ?", (position,)) or names
     check_event(sql.path, stored, tuple(columns), *names)
     target = Target(*names)
     if kind == MUTATION:
         return MutationEvent(position, target, seq, time_unix_ms, actor, hash_, body)
-    if kind == DELETION:
-        return DeletedEvent(position, target, seq, time_unix_ms, actor)
-    if kind == LEASE:
-        return lease_decided_of(position, seq, time_unix_ms, actor, body)
-    if kind == FORK:
-        return ForkedEvent(position, target, seq, time_unix_ms, actor, hash_, body.decode())
-    if kind == BRANCH_DELETED:
-        return BranchDeletedEvent(position, target, seq, time_unix_ms, actor)
-    if kind == CONTEXT:
-        return context_decided_of(position, seq, time_unix_ms, actor, hash_, body)
-    if kind == WRITERS:
-        return writers_allocated_of(position, seq, time_unix_ms, actor, body)
-    if kind == TEAM_CHECKPOINT:
-        return team_checkpoint_taken_of(position, seq, time_unix_ms, actor, hash_, body)
-    if kind == TEAM_CHECKPOINT_DELETED:
-        return team_checkpoint_deleted_of(position, seq, time_unix_ms, actor, body)
-    if kind == PAYLOAD:
-        return payload_decided_of(position, seq, time_unix_ms, actor, hash_, body)
-    if kind == PAYLOADS_COLLECTED:
-        return payloads_collected_of(position, seq, time_unix_ms, actor, hash_, body)
-    if kind == COMPACTED:
-        return log_compacted_of(position, target, seq, time_unix_ms, actor, hash_, body)
-    if kind == PINNED:
-        return checkpoint_pinned_of(position, target, seq, time_unix_ms, actor, body)
-    if kind == CHECKPOINT_DELETED:
-        return checkpoint_deleted_of(position, target, seq, time_unix_ms, actor, body)
     if kind == CHECKPOINT_REMAINS:
         return checkpoint_remains_of(position, target, seq, time_unix_ms, actor, hash_, body)
-    if kind == RETENTION:
-        return retention_set_of(position, time_unix_ms, actor, body)
-    if kind == SCHEMA:
-        return schema_registered_of(position, seq, time_unix_ms, actor, hash_, body)
-    if kind == ACCESS:
-        return AccessEvent(position, body, time_unix_ms, actor)
+    if kind != _CHECKPOINT and kind in _CLASSES:
+        return decode_event(_CLASSES[kind], tuple(columns), target)
     found = sql.row(f"{CHECKPOINT_SELECT} WHERE c.position = ?", (position,))
-    if kind != CHECKPOINT or found is None:
+    if kind != _CHECKPOINT or found is None:
         raise DatabaseDamagedError(
             sql.path, f"the event at position {position}, of kind {kind}, has no matching row in another table"
         )
     return checkpoint_of(sql, log, target, found)
+
+
+def encode_event(log_number: int, event: Event, names: bytes) -> StoredEvent:
+    """Return the row of an event. `names` is the result of `checksum_names` for its actor and its log."""
+    row = EVENTS[type(event)]
+    if row.raw:
+        value = getattr(event, row.raw)
+        body = value.encode() if isinstance(value, str) else value
+    else:
+        body = orjson.dumps(_flatten([getattr(event, name) for name in row.body])) if row.body else b""
+    head = (event.position, log_number, row.kind, getattr(event, row.seq, 0), event.time_unix_ms)
+    hash_ = getattr(event, "hash", NO_HASH)
+    return (*head, event.actor, hash_, body, event_sum(*head, hash_, body, names))
+
+
+def decode_event(of: type[_EventT], columns: Row, target: Target | None = None) -> _EventT:
+    """Return an event from the columns of its row before the checksum. `target` is its log, if it belongs to one."""
+    position, _, _, seq, time_unix_ms, actor, hash_, body = columns
+    row, types = EVENTS[of], _field_types(of)
+    fields: dict[str, Any] = {"position": position, "target": target, row.seq: seq, "time_unix_ms": time_unix_ms}
+    fields["actor"], fields["hash"] = actor, hash_
+    if row.raw:
+        fields[row.raw] = body.decode() if types[row.raw] is str else body
+    elif row.body:
+        values = iter(orjson.loads(body))
+        for name in row.body:
+            fields[name] = _unflatten(types[name], values)
+    return cast("_EventT", of(*[fields[name] for name in types]))
 
 
 def find_event(sql: SqliteConnection, position: int) -> Event | None:
@@ -192,7 +168,7 @@ def mutation_of(sql: SqliteConnection, target: Target, row: Row) -> MutationEven
     return MutationEvent(position, target, seq, time_unix_ms, actor, hash_, body)
 
 
-def insert_events(sql: SqliteConnection, rows: Sequence[EventRow]) -> None:
+def insert_events(sql: SqliteConnection, rows: Sequence[StoredEvent]) -> None:
     """Write rows of `events`. After an error the caller rolls the transaction back."""
     rest = len(rows) % _ROWS_AT_ONCE
     if len(rows) > rest:
@@ -211,16 +187,28 @@ def event_bytes(event: Event) -> int:
             return len(event.metadata) + len(event.pending_calls) + len(event.observed)
         case AccessEvent():
             return len(event.document)
-        case DeletedEvent() | ForkedEvent() | BranchDeletedEvent() | LeaseEvent() | ContextEvent():
+        case _:
             return 0
-        case WriterIdsEvent() | TeamCheckpointEvent() | TeamCheckpointDeletedEvent() | CheckpointDeletedEvent():
-            return 0
-        case (
-            PayloadEvent()
-            | PayloadsCollectedEvent()
-            | CompactedEvent()
-            | PinnedEvent()
-            | RetentionEvent()
-            | SchemaEvent()
-        ):
-            return 0
+
+
+def _flatten(values: Iterable[object]) -> list[object]:
+    """Return values for a JSON list: bytes as hexadecimal text, and the fields of a named tuple one by one."""
+    flat: list[object] = []
+    for value in values:
+        if isinstance(value, tuple):
+            flat += _flatten(value)
+        else:
+            flat.append(value.hex() if isinstance(value, bytes) else value)
+    return flat
+
+
+def _unflatten(of: type, values: Iterator[Any]) -> object:
+    """Take a value of this type from the result of `_flatten`."""
+    if issubclass(of, tuple):
+        return of(*[_unflatten(each, values) for each in _field_types(of).values()])
+    return bytes.fromhex(next(values)) if of is bytes else of(next(values))
+
+
+@cache  # one entry for each class of events and of their fields
+def _field_types(of: type) -> dict[str, type]:
+    return get_type_hints(of, localns={"Target": Target})

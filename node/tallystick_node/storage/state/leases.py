@@ -15,13 +15,14 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Final
 
-from tallystick_node.core.leases import LeaseRecord
+from tallystick_node.core.leases import LeaseEvent, LeaseRecord
 from tallystick_node.core.types import Target
 from tallystick_node.storage.checksums import check_sum, key_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
-from tallystick_node.storage.state.rows.leases import LEASE_SELECT, LEASE_UPSERT, lease_decided_of, lease_of, lease_row
+from tallystick_node.storage.state.events import decode_event
+from tallystick_node.storage.state.rows.leases import LEASE_SELECT, LEASE_UPSERT, lease_of, lease_row
 
 LEASES_KEPT: Final = 16_384
 """Names in the cache, including those without a lease. The least recently used ones are dropped first."""
@@ -30,7 +31,7 @@ _FLOOR_ROW: Final = (0, "epoch_floor")
 
 
 class SqlLeaseTables:
-    """SQLite implementation of `tallystick_node.core.tables.LeaseTables`.
+    """SQLite implementation of `tallystick_node.core.state_machine.LeaseTables`.
 
     Attributes:
         held_count: number of leases held now.
@@ -192,9 +193,9 @@ _ACQUISITIONS: Final = "FROM events WHERE kind = 6 AND substr(body, 1, 3) = x'5B
 def _has_newest_epochs(sql: SqliteConnection, lease_count: int) -> bool:
     """Return whether each acquisition has a lease with at least its epoch, and each lease its last acquisition."""
     tables, last_ones = SqlLeaseTables(sql), 0
-    with closing(sql.each(f"SELECT position, seq, time_unix_ms, actor, body {_ACQUISITIONS}")) as rows:
+    with closing(sql.each(f"SELECT position, log, kind, seq, time_unix_ms, actor, hash, body {_ACQUISITIONS}")) as rows:
         for row in rows:
-            event = lease_decided_of(*row)
+            event = decode_event(LeaseEvent, row)
             lease = tables.lease(event.target)
             if lease is None or lease.epoch < event.epoch:
                 return False

@@ -14,15 +14,21 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Final, NamedTuple
 
+from tallystick_node.core.contexts import WriterIdsEvent
+from tallystick_node.core.leases import LeaseEvent
+from tallystick_node.core.logs import DeletedEvent
+from tallystick_node.core.schemas import SchemaEvent
+from tallystick_node.core.state_machine import EVENTS
 from tallystick_node.core.types import Target
 from tallystick_node.storage import limits
 from tallystick_node.storage.sqlite import Row, SqliteConnection
 from tallystick_node.storage.state.anchors import load_anchor
-from tallystick_node.storage.state.events import EVENT_SELECT, event_of
+from tallystick_node.storage.state.events import EVENT_SELECT, MUTATION, event_of
 from tallystick_node.storage.state.meta import load_meta
-from tallystick_node.storage.state.sql_schema import DELETION, LEASE, MUTATION, SCHEMA, WRITERS
 
-_NEVER_REMOVED: Final = frozenset({DELETION, LEASE, SCHEMA, WRITERS})
+_NEVER_REMOVED: Final = frozenset(
+    {EVENTS[DeletedEvent].kind, EVENTS[LeaseEvent].kind, EVENTS[SchemaEvent].kind, EVENTS[WriterIdsEvent].kind}
+)
 _CONTENT: Final = "SELECT kind, seq, time_unix_ms, actor, hash FROM events WHERE position = ?"
 _DELETED: Final = "SELECT 1 FROM deletions WHERE namespace = ? AND agent = ? AND position > ? LIMIT 1"
 

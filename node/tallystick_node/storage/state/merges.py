@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, TypeAlias
 from tallystick_node.core import checks
 from tallystick_node.core.causality import Observation
 from tallystick_node.core.merges import MergeRecord
-from tallystick_node.core.tables import Tables
+from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection
 from tallystick_node.storage.state.ancestry import ancestry, find_log_numbered

@@ -9,10 +9,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from tallystick_node.core import checks
-from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.core.logs import CheckpointEvent
 from tallystick_node.core.retention import (
@@ -32,7 +31,6 @@ from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry, checkpoint_named, newest_checkpoint
 from tallystick_node.storage.state.anchors import has_state_only, is_readable, load_anchor, oldest_anchor, point_at
 from tallystick_node.storage.state.compaction import compact, newest_removed_position
-from tallystick_node.storage.state.head_cache import Heads
 from tallystick_node.storage.state.rebuild import rebuild
 from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.rows.retention import (
@@ -50,17 +48,19 @@ if TYPE_CHECKING:
     from tallystick_node.storage.state.steps import SqlStepTables
     from tallystick_node.storage.state.tables import SqlTables
 
-
 _OWN_NAMED: Final = (
     "SELECT c.seq FROM pins AS p JOIN checkpoints AS c ON c.position = p.checkpoint"
     " WHERE p.log = ? AND c.seq >= ? AND c.seq < ?"
 )
+
 _STAYING: Final = (
     "SELECT seq FROM kept_states WHERE log = ?1 AND seq < ?2"
     " UNION SELECT seq FROM checkpoints WHERE log = ?1 AND seq < ?2"
     " UNION SELECT ended_seq FROM steps WHERE log = ?1 AND ended_seq > 0 AND ended_seq < ?2"
 )
+
 _SIZES: Final = "SELECT seq, length(body) FROM events WHERE kind = 1 AND log = ? AND seq <= ? ORDER BY seq"
+
 _CUTS: Final = (
     "SELECT namespace, agent, branch, seq, min(position), hash, sum FROM cut_points"
     " WHERE namespace = ? AND agent = ? AND branch = ? AND seq >= ? AND seq < ? GROUP BY seq, hash"
@@ -68,38 +68,13 @@ _CUTS: Final = (
 """Oldest team checkpoint of each mutation: with `min(position)`, SQLite takes the other columns from that row."""
 
 
-class LogTables(Protocol):
-    """Methods of `SqlTables` that the tables of retention need."""
-
-    def flush(self) -> None:
-        """Write buffered rows to the database."""
-        ...
-
-    def document(self, log: LogRecord) -> EditableState:
-        """Return the state at the log's head."""
-        ...
-
-    def save_record(self, log: LogRecord) -> None:
-        """Change the record of a log that has no new mutation."""
-        ...
-
-    @property
-    def heads(self) -> Heads:
-        """The cache that a change of retention clears."""
-        ...
-
-    def add_retention_event(self, log_number: int, event: CompactedEvent | PinnedEvent) -> None:
-        """Add an event of a log at the next global position."""
-        ...
-
-
 class SqlRetentionTables:
     """SQLite implementation of `tallystick_node.core.retention.RetentionTables`."""
 
-    def __init__(self, sql: SqliteConnection, host: LogTables, steps: SqlStepTables, merges: SqlMergeTables) -> None:
+    def __init__(self, sql: SqliteConnection, tables: SqlTables, steps: SqlStepTables, merges: SqlMergeTables) -> None:
         self._sql = sql
         self._merges = merges
-        self._host = host
+        self._tables = tables
         self._steps = steps
 
     def policy(self, namespace: str) -> RetentionRecord | None:
@@ -136,7 +111,7 @@ class SqlRetentionTables:
         line = self._line(log)
         point = point_at(self._sql, line, seq)
         if seq == log.seq:
-            document = self._host.document(log)
+            document = self._tables.document(log)
         else:
             rebuilt = rebuild(self._sql, line, seq)
             document = rebuilt.document
@@ -176,7 +151,7 @@ class SqlRetentionTables:
         return [int(row[0]) for row in self._sql.rows(_STAYING, (log.number, below))]
 
     def reach(self, log: LogRecord, upto: int, size_bytes: int) -> int:
-        self._host.flush()
+        self._tables.flush()
         reached = 0
         with closing(self._sql.each(_SIZES, (log.number, upto))) as rows:
             for seq, each_bytes in rows:
@@ -187,7 +162,7 @@ class SqlRetentionTables:
         return reached
 
     def weigh(self, log: LogRecord, seq: int) -> tuple[int, int]:
-        self._host.flush()
+        self._tables.flush()
         row = self._sql.row(
             "SELECT coalesce(sum(length(body)), 0), min(position) FROM events WHERE kind = 1 AND log = ? AND seq <= ?",
             (log.number, seq),
@@ -197,11 +172,11 @@ class SqlRetentionTables:
         return int(row[0]), int(row[1])
 
     def compact(self, log: LogRecord, anchor: Anchor) -> int:
-        self._host.flush()
+        self._tables.flush()
         self.save_anchor(log, anchor)
         self.drop_states(log, anchor.point.seq)
         if anchor.point.seq == log.seq:
-            self._host.save_record(log)  # drops the cached position of the newest mutation, which is removed
+            self._tables.save_record(log)  # drops the cached position of the newest mutation, which is removed
         gone = compact(self._sql, log, anchor)
         self.replace_newest_checkpoints(log, gone)
         return len(gone)
@@ -213,7 +188,7 @@ class SqlRetentionTables:
                 self._name_newest(each)
 
     def save_anchor(self, log: LogRecord, anchor: Anchor) -> None:
-        self._host.heads.clear()
+        self._tables.heads.clear()
         self._sql.execute(ANCHOR_UPSERT, anchor_row(log.number, anchor))
 
     def checkpoint(self, log: LogRecord, name: str) -> CheckpointEvent | None:
@@ -246,7 +221,7 @@ class SqlRetentionTables:
     def _add_event(self, log: LogRecord, event: CompactedEvent | PinnedEvent) -> None:
         row = (event.position, log.number)
         self._sql.execute("INSERT INTO retention_events VALUES (?, ?, ?)", (*row, row_sum(*row)))
-        self._host.add_retention_event(log.number, event)
+        self._tables.add_log_event(log.number, event)
 
     def drop_states(self, log: LogRecord, below: int) -> Sequence[int]:
         kept = self._sql.rows("SELECT seq FROM kept_states WHERE log = ? AND seq < ?", (log.number, below))
@@ -260,17 +235,17 @@ class SqlRetentionTables:
         taken = newest_checkpoint(self._sql, self._line(log), log.seq)
         name = taken.name if taken is not None else ""
         if name != log.checkpoint:
-            self._host.save_record(log._replace(checkpoint=name))
+            self._tables.save_record(log._replace(checkpoint=name))
 
     def _of_agent(self, log: LogRecord) -> list[LogRecord]:
         """Return all logs of the agent; at most `limits.AGENT_BRANCHES`."""
-        self._host.flush()
+        self._tables.flush()
         names = (log.target.namespace, log.target.agent)
         rows = self._sql.rows(f"{LOG_SELECT} WHERE namespace = ? AND agent = ? ORDER BY number", names)
         return [log_of(self._sql, row).record for row in rows]
 
     def _line(self, log: LogRecord) -> list[AncestrySegment]:
-        self._host.flush()
+        self._tables.flush()
         return ancestry(self._sql, log)
 
 

@@ -18,7 +18,7 @@ from tallystick_node.core import checks, limits, schemas
 from tallystick_node.core.agent_deletions import DeleteAgents, deletion_receipt_name
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.schemas import SchemaRecord, StateSchema, Subject, SubjectKind
-from tallystick_node.core.tables import Tables
+from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.transactions import Transact, find_first_attempt
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.errors import DatabaseDamagedError

@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from tallystick_node.core.digest import START_DIGEST
+from tallystick_node.core.state_machine import START_DIGEST
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 from tallystick_node.storage.sqlite import SqliteConnection, close_on_error
 from tallystick_node.storage.state.meta import AppliedState, save_members, save_meta
@@ -30,41 +30,6 @@ from tallystick_node.storage.state.rows.steps import STEP_TABLES
 from tallystick_node.storage.state.rows.teams import TEAM_TABLES
 
 FORMAT: Final = 4
-
-MUTATION: Final = 1
-"""Value of `events.kind` for a mutation. Queries must contain the number itself to use the partial index."""
-CHECKPOINT: Final = 2
-DELETION: Final = 3
-CONTEXT: Final = 4
-"""A context was created, changed or deleted."""
-WRITERS: Final = 5
-"""Writer ids were allocated."""
-LEASE: Final = 6
-"""A lease was changed."""
-FORK: Final = 7
-"""A branch was created."""
-BRANCH_DELETED: Final = 8
-TEAM_CHECKPOINT: Final = 10
-"""A team checkpoint was created. The value 9 was never used."""
-PAYLOAD: Final = 15
-"""A payload or chunks were stored."""
-PAYLOADS_COLLECTED: Final = 16
-TEAM_CHECKPOINT_DELETED: Final = 17
-COMPACTED: Final = 11
-"""The oldest mutations of a log were removed."""
-PINNED: Final = 12
-"""A checkpoint was pinned or unpinned."""
-CHECKPOINT_DELETED: Final = 18
-"""A checkpoint was deleted. Since version 3 of the cluster, like the next kind."""
-CHECKPOINT_REMAINS: Final = 19
-"""Only in `remains`: a removed checkpoint that an idempotency key refers to, without its content."""
-RETENTION: Final = 14
-"""The retention policy of a namespace was set."""
-SCHEMA: Final = 13
-"""A schema was registered."""
-ACCESS: Final = 20
-"""The access document was replaced. Since version 3 of the cluster."""
-
 _PAGE_CACHE_KIB: Final = 8 * 1024
 
 _PRAGMAS: Final = (

@@ -24,7 +24,7 @@ from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import Page, take_page
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 from tallystick_node.storage.state.ancestry import ancestry
-from tallystick_node.storage.state.events import find_event, mutation_of
+from tallystick_node.storage.state.events import MUTATION, find_event, mutation_of
 from tallystick_node.storage.state.rows.steps import (
     STEP_COLUMNS,
     STEP_UPSERT,
@@ -35,14 +35,13 @@ from tallystick_node.storage.state.rows.steps import (
     turn_of,
     turn_row,
 )
-from tallystick_node.storage.state.sql_schema import MUTATION
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.tables import SqlTables
 
 
 class SqlStepTables:
-    """SQLite implementation of `tallystick_node.core.tables.StepTables`.
+    """SQLite implementation of `tallystick_node.core.state_machine.StepTables`.
 
     Args:
         flush: writes buffered rows to the database.
@@ -134,13 +133,16 @@ class SqlStepTables:
 
 
 _STEPS = f"SELECT {STEP_COLUMNS} FROM steps AS s"  # noqa: S608
+
 _END_COLUMNS = ("position", "log", "kind", "seq", "time_unix_ms", "actor", "hash", "body", "sum")
+
 _STEPS_WITH_ENDS = (
     f"SELECT {STEP_COLUMNS},"  # noqa: S608
     + ", ".join(f"coalesce(e.{name}, r.{name})" for name in _END_COLUMNS)
     + " FROM steps AS s LEFT JOIN events AS e ON e.position = s.ended_position"
     " LEFT JOIN remains AS r ON r.position = s.ended_position"
 )
+
 _RESULTS = (
     "SELECT s.name, s.attempt, s.ended_position, s.ended_seq, s.ended_unix_ms, coalesce(e.actor, r.actor),"
     " coalesce(e.hash, r.hash), coalesce(e.body, r.body), coalesce(e.sum, r.sum)"
@@ -148,7 +150,9 @@ _RESULTS = (
     " LEFT JOIN remains AS r ON r.position = s.ended_position"
     " WHERE s.log = ? AND s.name > ? AND s.status = ? AND s.ended_seq <= ? ORDER BY s.name"
 )
+
 _NONE = StepRecord("", 0, StepStatus.BEGUN, 0, 0, 0, 0, "", 0)
+
 _STEP_WIDTH = STEP_COLUMNS.count(",") + 1
 
 

@@ -10,18 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from tallystick_node.core.access import AccessEvent
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
-from tallystick_node.core.contexts import ContextEvent, WriterIdsEvent
 from tallystick_node.core.editable_state import EditableState
-from tallystick_node.core.hashing import NO_HASH
-from tallystick_node.core.leases import LeaseEvent, LeaseRecord
+from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
-from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
-from tallystick_node.core.retention import CompactedEvent, PinnedEvent, RetentionEvent
-from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import AgentEvent, Event, PlainEvent
-from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent
 from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedKey, Target
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, key_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
@@ -35,7 +28,7 @@ from tallystick_node.storage.state.checkpoint_deletions import SqlCheckpointDele
 from tallystick_node.storage.state.contexts import SqlContextTables
 from tallystick_node.storage.state.copies import SqlCopyTables
 from tallystick_node.storage.state.erasures import SqlErasureTables, hashed_key
-from tallystick_node.storage.state.events import EventRow, find_event, insert_events
+from tallystick_node.storage.state.events import MUTATION, StoredEvent, encode_event, find_event, insert_events
 from tallystick_node.storage.state.head_cache import Heads
 from tallystick_node.storage.state.keys_in_use import KeysInUse
 from tallystick_node.storage.state.leases import SqlLeaseTables, load_epoch_floor
@@ -47,49 +40,26 @@ from tallystick_node.storage.state.payloads import SqlPayloadTables
 from tallystick_node.storage.state.rebuild import RebuiltState, check_end, rebuild, rebuild_short
 from tallystick_node.storage.state.receipts import SqlReceiptTables
 from tallystick_node.storage.state.retention import SqlRetentionTables
-from tallystick_node.storage.state.rows.branches import BRANCH_INSERT, branch_row, forked_body
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_INSERT, encode_checkpoint
-from tallystick_node.storage.state.rows.contexts import event_body
-from tallystick_node.storage.state.rows.leases import lease_body
+from tallystick_node.storage.state.rows.branches import BRANCH_INSERT, branch_row
+from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_INSERT, checkpoint_row
 from tallystick_node.storage.state.rows.logs import LOG_SELECT, LOG_UPSERT, log_of, log_row
-from tallystick_node.storage.state.rows.payloads import collected_body, payload_body
-from tallystick_node.storage.state.rows.retention import compacted_body, pinned_body, retention_body
-from tallystick_node.storage.state.rows.schemas import registered_body
-from tallystick_node.storage.state.rows.teams import team_body
 from tallystick_node.storage.state.schemas import SqlRegistryTables
 from tallystick_node.storage.state.snapshots import SnapshotPositions, marks_of_branch, write_if_due
-from tallystick_node.storage.state.sql_schema import (
-    ACCESS,
-    BRANCH_DELETED,
-    CHECKPOINT,
-    COMPACTED,
-    CONTEXT,
-    DELETION,
-    FORK,
-    LEASE,
-    MUTATION,
-    PAYLOAD,
-    PAYLOADS_COLLECTED,
-    PINNED,
-    RETENTION,
-    SCHEMA,
-    TEAM_CHECKPOINT,
-    TEAM_CHECKPOINT_DELETED,
-    WRITERS,
-)
 from tallystick_node.storage.state.steps import SqlStepTables
 from tallystick_node.storage.state.teams import SqlTeamTables
 
 _NO_LOG: Final = 0
+
 _NO_NAMES: Final = (None, None, None)
 """Names in the checksum of an event that belongs to no log."""
+
 _NOT_STORED: Final = StoredLog(LogRecord(0, Target("", "")), SnapshotPositions())
 
 
 class WaitingRows(NamedTuple):
     """Buffered rows and the counters that belong to them."""
 
-    events: list[EventRow]
+    events: list[StoredEvent]
     size_bytes: int
     logs: dict[Target, StoredLog]
     keys: dict[tuple[int, str], tuple[int, RememberedKey]]
@@ -101,13 +71,13 @@ class WaitingRows(NamedTuple):
 
 
 class SqlTables:
-    """SQLite implementation of `tallystick_node.core.tables.Tables`."""
+    """SQLite implementation of `tallystick_node.core.state_machine.Tables`."""
 
     def __init__(self, sql: SqliteConnection, *, state_cache_bytes: int) -> None:
         self._sql = sql
-        self._hot = LogCache(state_cache_bytes)
+        self._cache = LogCache(state_cache_bytes)
         self.heads = Heads()
-        self._events: list[EventRow] = []
+        self._events: list[StoredEvent] = []
         self.waiting_bytes = 0
         self._logs: dict[Target, StoredLog] = {}
         self._keys: dict[tuple[int, str], tuple[int, RememberedKey]] = {}
@@ -151,7 +121,7 @@ class SqlTables:
 
     def reset(self, waiting: WaitingRows | None = None) -> None:
         """Drop cached data, load the counters from the database, and restore buffered rows that are not in it yet."""
-        self._hot.clear()
+        self._cache.clear()
         self.heads.clear()
         self._keys_in_use.clear()
         self.schemas.reset()
@@ -197,7 +167,7 @@ class SqlTables:
         return stored.record if stored is not None else None
 
     def document(self, log: LogRecord) -> EditableState:
-        document = self._hot.document(log.number)
+        document = self._cache.document(log.number)
         if document is None:
             document = self.document_of_whole_log(log)
         if document is None:
@@ -224,7 +194,7 @@ class SqlTables:
     def keep_document(self, log: LogRecord, rebuilt: RebuiltState) -> EditableState:
         """Cache the state at the log's head."""
         self.replayed += rebuilt.replayed
-        self._hot.put_document(log.number, rebuilt.document)
+        self._cache.put_document(log.number, rebuilt.document)
         return rebuilt.document
 
     def is_waiting(self, log: LogRecord) -> bool:
@@ -233,7 +203,7 @@ class SqlTables:
 
     def cached_document(self, log: LogRecord) -> EditableState | None:
         """Return the state at the log's head if it is in memory, else None."""
-        return self._hot.document(log.number)
+        return self._cache.document(log.number)
 
     def save_log(self, log: LogRecord, document: EditableState) -> None:
         if log.number > self.last_log:
@@ -242,8 +212,8 @@ class SqlTables:
         before = self._stored(log.target) or _NOT_STORED
         head_position = log.position if log.seq > before.record.seq else before.head_position
         stored = StoredLog(log, write_if_due(self._sql, log, document, before.marks), head_position)
-        self._hot.put_record(stored)
-        self._hot.put_document(log.number, document)
+        self._cache.put_record(stored)
+        self._cache.put_document(log.number, document)
         self._logs[log.target] = stored
 
     def save_record(self, log: LogRecord) -> None:
@@ -257,15 +227,8 @@ class SqlTables:
         self.agents += log.target.branch == MAIN
 
     def _save(self, stored: StoredLog) -> None:
-        self._hot.put_record(stored)
+        self._cache.put_record(stored)
         self._logs[stored.record.target] = stored
-
-    def add_retention_event(self, log_number: int, event: CompactedEvent | PinnedEvent) -> None:
-        """Add an event of a log at the next position."""
-        if isinstance(event, CompactedEvent):
-            self.add_log_event(log_number, COMPACTED, event, event.hash, compacted_body(event))
-        else:
-            self.add_log_event(log_number, PINNED, event, NO_HASH, pinned_body(event))
 
     def add_mutations(self, log_number: int, events: Sequence[MutationEvent]) -> None:
         names, rows, size_bytes = checksum_names(events[0].actor, *events[0].target), self._events, 0
@@ -278,9 +241,8 @@ class SqlTables:
         self.waiting_bytes += size_bytes
 
     def add_checkpoint(self, log_number: int, event: CheckpointEvent) -> None:
-        body, row = encode_checkpoint(log_number, event)
-        self.add_log_event(log_number, CHECKPOINT, event, event.hash, body)
-        self._sql.execute(CHECKPOINT_INSERT, row)
+        self.add_log_event(log_number, event)
+        self._sql.execute(CHECKPOINT_INSERT, checkpoint_row(log_number, event))
 
     def has_checkpoint(self, log: LogRecord, name: str) -> bool:
         if not log.parent:
@@ -325,21 +287,21 @@ class SqlTables:
     def delete_agent(self, log: LogRecord, event: DeletedEvent, idempotency: Idempotency | None) -> None:
         names = (log.target.namespace, log.target.agent)
         for each in self.branches.of_agent(*names) if self.branches.count(*names) > 1 else [log]:
-            self._hot.drop(each)
+            self._cache.drop(each)
         remove_agent(self._sql, log.target.namespace, log.target.agent)
-        self._add_deletion(log, DELETION, event, idempotency)
+        self._add_deletion(log, event, idempotency)
         self.agents -= 1
 
     def add_branch(self, log: LogRecord, event: ForkedEvent) -> None:
         self._sql.execute(BRANCH_INSERT, branch_row(log))
         self.add_log(log, marks_of_branch(log))
-        self.add_log_event(log.number, FORK, event, event.hash, forked_body(event))
+        self.add_log_event(log.number, event)
 
     def delete_branch(self, log: LogRecord, event: BranchDeletedEvent, idempotency: Idempotency | None) -> None:
         self.flush()
-        self._hot.drop(log)
+        self._cache.drop(log)
         remove_branch(self._sql, *log.target)
-        self._add_deletion(log, BRANCH_DELETED, event, idempotency)
+        self._add_deletion(log, event, idempotency)
 
     def deletion_count(self, target: Target) -> int:
         row = self._sql.row(
@@ -365,33 +327,13 @@ class SqlTables:
         return event, columns[-1]
 
     def add_event(self, event: PlainEvent) -> None:
-        position, time_unix_ms = event.position, event.time_unix_ms
-        match event:
-            case LeaseEvent():
-                kind, seq, hash_, body = LEASE, event.epoch, NO_HASH, lease_body(event)
-            case ContextEvent():
-                kind, seq, hash_, body = CONTEXT, event.epoch, event.hash, event_body(event)
-            case WriterIdsEvent():
-                kind, seq, hash_, body = WRITERS, event.first, NO_HASH, event_body(event)
-            case TeamCheckpointEvent():
-                kind, seq, hash_, body = TEAM_CHECKPOINT, event.agents, event.hash, team_body(event)
-            case TeamCheckpointDeletedEvent():
-                kind, seq, hash_, body = TEAM_CHECKPOINT_DELETED, event.taken, NO_HASH, team_body(event)
-            case PayloadEvent():
-                kind, seq, hash_, body = PAYLOAD, event.chunks, event.hash, payload_body(event)
-            case PayloadsCollectedEvent():
-                kind, seq, hash_, body = PAYLOADS_COLLECTED, event.payloads, event.hash, collected_body(event)
-            case RetentionEvent():
-                kind, seq, hash_, body = RETENTION, 0, NO_HASH, retention_body(event)
-            case SchemaEvent():
-                kind, seq, hash_, body = SCHEMA, event.version, event.hash, registered_body(event)
-            case AccessEvent():
-                kind, seq, hash_, body = ACCESS, 0, NO_HASH, event.document
-        total = event_sum(
-            position, _NO_LOG, kind, seq, time_unix_ms, hash_, body, checksum_names(event.actor, *_NO_NAMES)
-        )
-        self._events.append((position, _NO_LOG, kind, seq, time_unix_ms, event.actor, hash_, body, total))
-        self.position = position
+        self._events.append(encode_event(_NO_LOG, event, checksum_names(event.actor, *_NO_NAMES)))
+        self.position = event.position
+
+    def add_log_event(self, log_number: int, event: AgentEvent) -> None:
+        """Add an event of a log at the next position."""
+        self._events.append(encode_event(log_number, event, checksum_names(event.actor, *event.target)))
+        self.position = event.position
 
     def _head_position(self, log: LogRecord) -> int:
         stored = self._stored(log.target)
@@ -407,37 +349,29 @@ class SqlTables:
         return find_event(self._sql, position)
 
     def _add_deletion(
-        self, log: LogRecord, kind: int, event: DeletedEvent | BranchDeletedEvent, idempotency: Idempotency | None
+        self, log: LogRecord, event: DeletedEvent | BranchDeletedEvent, idempotency: Idempotency | None
     ) -> None:
         key, fingerprint = (idempotency.key, idempotency.fingerprint) if idempotency is not None else (None, None)
         self._sql.execute(
             "INSERT INTO deletions VALUES (?, ?, ?, ?, ?, ?, ?)",
             _summed((event.position, *event.target, key, fingerprint)),
         )
-        self.add_log_event(log.number, kind, event, NO_HASH)
-
-    def add_log_event(self, log_number: int, kind: int, event: AgentEvent, hash_: bytes, body: bytes = b"") -> None:
-        """Add the row of a log's event at the next position."""
-        names = checksum_names(event.actor, *event.target)
-        position, seq, time_unix_ms = event.position, event.seq, event.time_unix_ms
-        total = event_sum(position, log_number, kind, seq, time_unix_ms, hash_, body, names)
-        self._events.append((position, log_number, kind, seq, time_unix_ms, event.actor, hash_, body, total))
-        self.position = position
+        self.add_log_event(log.number, event)
 
     def _stored(self, target: Target) -> StoredLog | None:
-        found = self._hot.record(target) or self._logs.get(target)
+        found = self._cache.record(target) or self._logs.get(target)
         if found is not None:
             return found
-        if self._hot.is_absent(target):
+        if self._cache.is_absent(target):
             return None
         row = self._sql.row(f"{LOG_SELECT} WHERE namespace = ? AND agent = ? AND branch = ?", tuple(target))
         if row is None:
-            self._hot.put_absent(target)
+            self._cache.put_absent(target)
             return None
         stored = log_of(self._sql, row)
         if stored.record.target != target:
             raise DatabaseDamagedError(self._sql.path, f"a lookup of {target} returned {stored.record.target}")
-        self._hot.put_record(stored)
+        self._cache.put_record(stored)
         return stored
 
 

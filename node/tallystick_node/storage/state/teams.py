@@ -26,7 +26,7 @@ from tallystick_node.storage.state.rows.teams import (
 
 
 class SqlTeamTables:
-    """SQLite implementation of `tallystick_node.core.tables.TeamTables`."""
+    """SQLite implementation of `tallystick_node.core.state_machine.TeamTables`."""
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
         self._sql = sql

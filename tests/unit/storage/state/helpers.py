@@ -9,8 +9,8 @@ from pathlib import Path
 
 from tallystick.v1 import state_pb2
 from tallystick_node.core.json_values import format_pointer
-from tallystick_node.core.logs import Append, Checkpoint, DeleteAgent
-from tallystick_node.core.state_machine import AgentCommand, Command
+from tallystick_node.core.logs import AgentCommand, Append, Checkpoint, DeleteAgent
+from tallystick_node.core.state_machine import Command
 from tallystick_node.core.types import MAIN, Applied, Idempotency, Operation, OperationKind, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command, fingerprint
 from tallystick_node.encoding.mutations import admit_mutations

@@ -10,8 +10,8 @@ import pytest
 from tallystick_node.consensus.settings import MAX_COMMAND_BYTES
 from tallystick_node.core import limits
 from tallystick_node.core.access import Checked, OlderRules, SetAccess
-from tallystick_node.encoding.access import access_field, with_key
-from tallystick_node.encoding.commands import batch_commands, decode_commands, encode_command
+from tallystick_node.encoding.commands import access_field, batch_commands, decode_commands, encode_command
+from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.past_states import changed_logs

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from tallystick_node.core.branches import ForkedEvent
 from tallystick_node.core.types import LogRecord
 from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.sqlite import Value
@@ -28,8 +27,3 @@ BRANCH_INSERT: Final = "INSERT INTO branches VALUES (?, ?, ?, ?, ?)"
 def branch_row(log: LogRecord) -> tuple[Value, ...]:
     row = (log.number, log.parent, log.fork_seq, log.fork_position)
     return (*row, row_sum(*row))
-
-
-def forked_body(event: ForkedEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return event.parent.encode()

@@ -6,7 +6,6 @@ from typing import Final
 
 import orjson
 
-from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.logs import CheckpointEvent
 from tallystick_node.core.types import Target
 from tallystick_node.storage.checksums import Column, check_sum, row_sum
@@ -37,30 +36,17 @@ def checkpoint_of(sql: SqliteConnection, log_number: int, target: Target, row: R
     return CheckpointEvent(position, target, seq, time_unix_ms, actor, hash_, *rest)._replace(observed=observed)
 
 
-def encode_checkpoint(log_number: int, event: CheckpointEvent) -> tuple[bytes, Row]:
-    """Return the column `body` of a checkpoint's event, and its row in `checkpoints`."""
+def checkpoint_row(log_number: int, event: CheckpointEvent) -> Row:
+    """Return the row of a checkpoint in `checkpoints`. Its event has a row in `events` too."""
     place = (event.position, log_number, event.seq)
     row = (*place, event.name, event.step, event.metadata, event.pending_calls, event.state_digest)
     total = row_sum(*row, *checkpoint_more(event.time_unix_ms, event.actor, event.hash, event.observed))
-    return event.observed, (*row, total)
+    return (*row, total)
 
 
 def checkpoint_more(time_unix_ms: Column, actor: Column, hash_: Column, observed: Column) -> tuple[Column, ...]:
     """Return the columns of its event that a checkpoint's checksum covers. Older versions wrote no `observed`."""
     return (time_unix_ms, actor, hash_, observed) if observed else (time_unix_ms, actor, hash_)
-
-
-def checkpoint_deleted_body(event: CheckpointDeletedEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return orjson.dumps([event.name, event.taken])
-
-
-def checkpoint_deleted_of(
-    position: int, target: Target, seq: int, time_unix_ms: int, actor: str, body: bytes
-) -> CheckpointDeletedEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    name, taken = orjson.loads(body)
-    return CheckpointDeletedEvent(position, target, seq, time_unix_ms, actor, name, taken)
 
 
 def checkpoint_remains_body(event: CheckpointEvent) -> bytes:

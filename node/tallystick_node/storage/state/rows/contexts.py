@@ -10,11 +10,7 @@ import hashlib
 from dataclasses import astuple
 from typing import Final
 
-import orjson
-
 from tallystick_node.core.contexts import (
-    ContextChange,
-    ContextEvent,
     ContextRecord,
     DeletedContext,
     VersionRecord,
@@ -115,38 +111,6 @@ def writers_row(event: WriterIdsEvent) -> tuple[Value, ...]:
 
 def base_row(guid: bytes, epoch: int, base: bytes) -> tuple[Value, ...]:
     return _summed((guid, epoch, base))
-
-
-def event_body(event: ContextEvent | WriterIdsEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    if isinstance(event, ContextEvent):
-        return orjson.dumps([int(event.change), event.namespace, event.name, event.guid.hex(), event.version])
-    return orjson.dumps([event.namespace, event.count])
-
-
-def context_decided_of(
-    position: int, epoch: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
-) -> ContextEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    change, namespace, name, guid, version = orjson.loads(body)
-    return ContextEvent(
-        position,
-        ContextChange(change),
-        namespace,
-        name,
-        bytes.fromhex(guid),
-        epoch,
-        time_unix_ms,
-        actor,
-        hash_,
-        version,
-    )
-
-
-def writers_allocated_of(position: int, first: int, time_unix_ms: int, actor: str, body: bytes) -> WriterIdsEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    namespace, count = orjson.loads(body)
-    return WriterIdsEvent(position, namespace, first, count, time_unix_ms, actor)
 
 
 def _summed(row: tuple[Value, ...]) -> tuple[Value, ...]:

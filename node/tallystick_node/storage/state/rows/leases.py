@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-import orjson
-
-from tallystick_node.core.leases import LeaseChange, LeaseEvent, LeaseRecord
+from tallystick_node.core.leases import LeaseChange, LeaseRecord
 from tallystick_node.core.types import Target
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
@@ -55,15 +53,3 @@ def lease_row(record: LeaseRecord) -> tuple[Value, ...]:
         record.position,
     )
     return (*row, row_sum(*row))
-
-
-def lease_body(event: LeaseEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`. `check_leases` needs the change to be first."""
-    return orjson.dumps([int(event.change), *event.target, event.holder, event.ttl_ms])
-
-
-def lease_decided_of(position: int, epoch: int, time_unix_ms: int, actor: str, body: bytes) -> LeaseEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    change, namespace, agent, branch, holder, ttl_ms = orjson.loads(body)
-    target = Target(namespace, agent, branch)
-    return LeaseEvent(position, target, LeaseChange(change), epoch, holder, ttl_ms, time_unix_ms, actor)

@@ -28,6 +28,7 @@ LOG_SELECT: Final = (
 """Start of each query whose rows `log_of` reads."""
 
 _COLUMNS: Final = 17
+
 _RECORD_COLUMNS: Final = 9
 """Number of columns after the names that belong to `LogRecord`."""
 

@@ -10,14 +10,9 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-import orjson
-
 from tallystick_node.core.payloads import (
     ChunkRecord,
-    PayloadChange,
-    PayloadEvent,
     PayloadRecord,
-    PayloadsCollectedEvent,
     PayloadUsage,
     payload_id,
 )
@@ -140,29 +135,3 @@ def check_reference(sql: SqliteConnection, row: Row) -> tuple[int, int, int]:
     if step_sum((log, seq, position)) != stored:
         raise DatabaseDamagedError(sql.path, "a reference to a payload does not match its checksum")
     return log, seq, position
-
-
-def payload_body(event: PayloadEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`. The number of chunks is in `seq`."""
-    return orjson.dumps([int(event.change), event.namespace, event.size_bytes])
-
-
-def payload_decided_of(
-    position: int, chunks: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
-) -> PayloadEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    change, namespace, size_bytes = orjson.loads(body)
-    return PayloadEvent(position, PayloadChange(change), namespace, hash_, chunks, size_bytes, time_unix_ms, actor)
-
-
-def collected_body(event: PayloadsCollectedEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`. The number of payloads is in `seq`."""
-    return orjson.dumps([event.namespace, event.chunks])
-
-
-def payloads_collected_of(
-    position: int, payloads: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
-) -> PayloadsCollectedEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    namespace, chunks = orjson.loads(body)
-    return PayloadsCollectedEvent(position, namespace, hash_, payloads, chunks, time_unix_ms, actor)

@@ -12,19 +12,13 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-import orjson
-
 from tallystick_node.core.retention import (
     Anchor,
-    CompactedEvent,
     KeptState,
-    PinnedEvent,
     Point,
-    RetentionEvent,
     RetentionPolicy,
     RetentionRecord,
 )
-from tallystick_node.core.types import Target
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
@@ -72,10 +66,13 @@ has the global position of the newest removed mutation of each namespace.
 
 ANCHOR_UPSERT: Final = "INSERT OR REPLACE INTO anchors VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 KEPT_UPSERT: Final = "INSERT OR REPLACE INTO kept_states VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+
 KEPT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum, state FROM kept_states"
 """Start of each query whose rows `kept_of` reads."""
+
 POINT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum FROM kept_states"
 """Start of each query whose rows `point_of` reads."""
+
 RETENTION_UPSERT: Final = "INSERT OR REPLACE INTO retention VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
@@ -143,42 +140,3 @@ def retention_of(sql: SqliteConnection, row: Row) -> RetentionRecord:
 def retention_row(record: RetentionRecord) -> tuple[Value, ...]:
     row = (record.namespace, *record.policy, record.time_unix_ms, record.position, record.actor)
     return (*row, row_sum(*row))
-
-
-def retention_body(event: RetentionEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return orjson.dumps([event.namespace, *event.policy])
-
-
-def retention_set_of(position: int, time_unix_ms: int, actor: str, body: bytes) -> RetentionEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    namespace, *policy = orjson.loads(body)
-    return RetentionEvent(position, namespace, RetentionPolicy(*policy), time_unix_ms, actor)
-
-
-def compacted_body(event: CompactedEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return orjson.dumps([event.state_digest.hex(), event.mutations, event.checkpoints])
-
-
-def log_compacted_of(
-    position: int, target: Target, seq: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
-) -> CompactedEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    digest, mutations, checkpoints = orjson.loads(body)
-    return CompactedEvent(
-        position, target, seq, time_unix_ms, actor, hash_, bytes.fromhex(digest), mutations, checkpoints
-    )
-
-
-def pinned_body(event: PinnedEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return orjson.dumps([event.name, event.is_pinned])
-
-
-def checkpoint_pinned_of(
-    position: int, target: Target, seq: int, time_unix_ms: int, actor: str, body: bytes
-) -> PinnedEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    name, is_pinned = orjson.loads(body)
-    return PinnedEvent(position, target, seq, time_unix_ms, actor, name, is_pinned)

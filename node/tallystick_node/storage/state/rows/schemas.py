@@ -10,9 +10,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-import orjson
-
-from tallystick_node.core.schemas import Compatibility, SchemaEvent, SchemaRecord, StateSchema, Subject, SubjectKind
+from tallystick_node.core.schemas import Compatibility, SchemaRecord, StateSchema, Subject, SubjectKind
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
@@ -82,17 +80,3 @@ def state_version_of(sql: SqliteConnection, row: Row) -> tuple[int, int, StateSc
 def state_version_row(log_number: int, seq: int, schema: StateSchema) -> tuple[Value, ...]:
     row = (log_number, seq, schema.prefix, schema.version)
     return (*row, row_sum(*row))
-
-
-def registered_body(event: SchemaEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return orjson.dumps([event.namespace, int(event.subject.of), event.subject.name, int(event.compatibility)])
-
-
-def schema_registered_of(
-    position: int, version: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
-) -> SchemaEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    namespace, of, name, compatibility = orjson.loads(body)
-    subject = Subject(SubjectKind(of), name)
-    return SchemaEvent(position, namespace, subject, version, Compatibility(compatibility), hash_, time_unix_ms, actor)

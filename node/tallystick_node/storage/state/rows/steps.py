@@ -39,7 +39,6 @@ TURN_SELECT: Final = "SELECT log, begun_seq, begun_position, ended_seq, ended_po
 """Start of each query whose rows `turn_of` reads. Only with `ended_seq > 0` it uses the partial index."""
 
 _STATUSES: Final = {int(status): status for status in StepStatus}
-
 STEP_UPSERT: Final = "INSERT OR REPLACE INTO steps VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 TURN_UPSERT: Final = "INSERT OR REPLACE INTO turns VALUES (?, ?, ?, ?, ?, ?)"
 

@@ -8,8 +8,6 @@ import orjson
 
 from tallystick_node.core.teams import (
     ContextCursor,
-    TeamCheckpointDeletedEvent,
-    TeamCheckpointEvent,
     TeamCheckpointRecord,
     TeamMember,
 )
@@ -35,9 +33,7 @@ TEAM_SELECT: Final = (
 """Start of each query whose rows `team_checkpoint_of` reads."""
 
 _MEMBER_BYTES: Final = 256
-
 CUT_INSERT: Final = "INSERT INTO cut_points VALUES (?, ?, ?, ?, ?, ?, ?)"
-
 TEAM_INSERT: Final = "INSERT INTO team_checkpoints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
@@ -93,27 +89,6 @@ def team_checkpoint_bytes(record: TeamCheckpointRecord) -> int:
     """Return the approximate size of a team checkpoint, for the limit of a page."""
     cursors = sum(len(context.cursor) for context in record.contexts)
     return len(record.metadata) + _MEMBER_BYTES * len(record.members) + cursors
-
-
-def team_body(event: TeamCheckpointEvent | TeamCheckpointDeletedEvent) -> bytes:
-    """Encode the fields of an event that have no column in `events`."""
-    return orjson.dumps([event.namespace, event.name])
-
-
-def team_checkpoint_taken_of(
-    position: int, agents: int, time_unix_ms: int, actor: str, hash_: bytes, body: bytes
-) -> TeamCheckpointEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    namespace, name = orjson.loads(body)
-    return TeamCheckpointEvent(position, namespace, name, agents, time_unix_ms, actor, hash_)
-
-
-def team_checkpoint_deleted_of(
-    position: int, taken: int, time_unix_ms: int, actor: str, body: bytes
-) -> TeamCheckpointDeletedEvent:
-    """Decode an event; the caller has verified the checksum of its row."""
-    namespace, name = orjson.loads(body)
-    return TeamCheckpointDeletedEvent(position, namespace, name, taken, time_unix_ms, actor)
 
 
 def _member(agent: str, branch: str, seq: int, hash_: str, digest: str) -> TeamMember:
