@@ -31,7 +31,8 @@ from tallystick_node.api import limits as api_limits
 from tallystick_node.backups import limits as backup_limits
 from tallystick_node.config.settings import SETTINGS, AnySetting
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.consensus import cluster_time, settings
+from tallystick_node.consensus import cluster_time
+from tallystick_node.consensus import limits as settings
 from tallystick_node.console import limits as console_limits
 from tallystick_node.contexts import limits as context_limits
 from tallystick_node.contexts.replication import limits as peer_context_limits

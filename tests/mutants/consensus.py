@@ -13,12 +13,11 @@ from unittest.mock import patch
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import AppendEntries
-from tallystick_node.consensus import message_codec
+from tallystick_node.consensus import pysyncobj_patches
 from tallystick_node.consensus.log import RaftLog
 from tallystick_node.consensus.proposals import Refused, Undecided
 from tallystick_node.consensus.pysyncobj_patches import DurableMatchIndex
-from tallystick_node.consensus.raft import patched_syncobj
-from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.runtime import data_folder
 from tallystick_node.sim.cluster import SimCluster
@@ -83,16 +82,16 @@ def _old_appends(between: Callable[[float, float], float]) -> str:
 
 # 2: a snapshot message raises the commit index.
 
-_encode_append, _decode_append = message_codec._append_entries, message_codec._decode_append_entries
+_encode_append, _decode_append = pysyncobj_patches._encode_append_entries, pysyncobj_patches._decode_append_entries
 
 
-def _encode_with_commit(message: message_codec.Message) -> AppendEntries:
+def _encode_with_commit(message: pysyncobj_patches.Message) -> AppendEntries:
     encoded = _encode_append(message)
     encoded.commit_index = message["commit_index"]
     return encoded
 
 
-def _decode_with_commit(message: Any) -> message_codec.Message:
+def _decode_with_commit(message: Any) -> pysyncobj_patches.Message:
     return {**_decode_append(message), "commit_index": message.append_entries.commit_index}
 
 
@@ -199,7 +198,7 @@ def _step_applying(replica: Replica[Any]) -> Any:
         if index % 20 == 0:
             raise _CallerFailed
 
-    replica.kernel._apply_at = apply_at
+    replica.raft._apply_at = apply_at
     return _step(replica)
 
 
@@ -269,8 +268,10 @@ GUARDS = (
     Guard(
         "snapshot-notice-commits-nothing",
         together(
-            replaced(message_codec, "_append_entries", _encode_with_commit),
-            replaced(message_codec, "_DECODERS", {**message_codec._DECODERS, "append_entries": _decode_with_commit}),
+            replaced(pysyncobj_patches, "_encode_append_entries", _encode_with_commit),
+            replaced(
+                pysyncobj_patches, "_DECODERS", {**pysyncobj_patches._DECODERS, "append_entries": _decode_with_commit}
+            ),
         ),
         scripted(_old_leader),
         LOST,
@@ -281,7 +282,7 @@ GUARDS = (
         "synced-before-sent",
         together(
             replaced(Replica, "_sort_messages", _send_all),
-            replaced(patched_syncobj, "DurableMatchIndex", lambda _: DurableMatchIndex(lambda: 1 << 62)),
+            replaced(pysyncobj_patches, "DurableMatchIndex", lambda _: DurableMatchIndex(lambda: 1 << 62)),
         ),
         scripted(_outage),
         NO_LONGER_EQUAL,

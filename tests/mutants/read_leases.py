@@ -6,12 +6,11 @@ import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
-from tallystick_node.consensus import read_lease, request_handler
-from tallystick_node.consensus.raft import elections, patched_syncobj
-from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus import raft, read_lease
+from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.sim.host import SimHost
-from tests.mutants.guard import Guard, replaced, together
+from tests.mutants.guard import Guard, replaced
 from tests.seeds import read_leases as stories
 from tests.seeds.checks import PromiseBroken
 
@@ -40,14 +39,18 @@ def _use_any_grant(core: RaftCore) -> bool:
 
 
 def _lease_unless_transferring(replica: Replica) -> read_lease.ReadLease | None:
-    return replica._lease if replica.kernel.is_leader and replica._transfer is None else None
+    return replica._lease if replica.raft.is_leader and replica._transfer is None else None
+
+
+def _lease_in_any_version(replica: Replica) -> read_lease.ReadLease | None:
+    return replica._lease if replica.raft.is_leader and not replica.raft.has_asked_successor else None
 
 
 GUARDS = (
     _guard("lease-shorter-than-election", replaced(read_lease, "READ_LEASE_S", 0.1), stories.leader_is_cut_off),
     _guard(
         "no-vote-after-broken-link",
-        together(replaced(patched_syncobj, "VOTE_PAUSE_S", 0.0), replaced(elections, "VOTE_PAUSE_S", 0.0)),
+        replaced(raft, "VOTE_PAUSE_S", 0.0),
         stories.links_break,
     ),
     _guard("no-vote-after-restart", replaced(RaftCore, "__init__", _init_without_pause), stories.member_restarts),
@@ -65,5 +68,9 @@ GUARDS = (
         stories.handover_is_late,
     ),
     _guard("lease-counts-suspension", replaced(SimHost, "lease_clock", SimHost.clock), stories.leader_is_suspended),
-    _guard("lease-needs-new-members", replaced(request_handler, "LEASE_VERSION", 1), stories.older_member_restarts),
+    _guard(
+        "lease-needs-new-members",
+        replaced(Replica, "_usable_lease", property(_lease_in_any_version)),
+        stories.older_member_restarts,
+    ),
 )

@@ -17,9 +17,8 @@ from unittest.mock import patch
 
 from tallystick import Client, ops
 from tallystick.errors import Unavailable
-from tallystick_node.consensus import read_lease
-from tallystick_node.consensus.raft import elections, patched_syncobj
-from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus import raft, read_lease
+from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.sim.cluster import SimCluster
 from tests.seeds.checks import PromiseBroken
@@ -27,7 +26,7 @@ from tests.seeds.checks import PromiseBroken
 Story = Callable[[SimCluster], Awaitable[None]]
 
 _SLOWER: Final = 10
-_TIMES: Final = ((read_lease, "READ_LEASE_S"), (patched_syncobj, "VOTE_PAUSE_S"), (elections, "VOTE_PAUSE_S"))
+_TIMES: Final = ((read_lease, "READ_LEASE_S"), (raft, "VOTE_PAUSE_S"))
 _LOOK_EVERY_S: Final = 0.001
 _READ_EVERY_S: Final = 0.02
 _ELECTED_WITHIN_S: Final = 20.0
@@ -84,7 +83,7 @@ async def _until(is_so: Callable[[], bool]) -> None:
 
 
 def _core(cluster: SimCluster, name: str) -> RaftCore:
-    return cluster.nodes[name]._node._parts.replica.kernel
+    return cluster.nodes[name]._node._parts.replica.raft
 
 
 @contextlib.contextmanager
@@ -161,5 +160,5 @@ async def handover_is_late(cluster: SimCluster) -> None:
     await _until(lambda: replica._transfer is None)
     await asyncio.sleep(0.1)
     cluster.mend("a", "b")
-    await _until(lambda: _core(cluster, "b").term > replica.kernel.term)
+    await _until(lambda: _core(cluster, "b").term > replica.raft.term)
     cluster.partition(["a"])

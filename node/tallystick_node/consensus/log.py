@@ -16,8 +16,8 @@ Positions are pysyncobj's, where 0 is the first retained entry; indexes are Raft
 from __future__ import annotations
 
 from tallystick_node.consensus.entries import decode_entry, is_members_entry, is_no_op
+from tallystick_node.consensus.limits import APPLY_BATCH_BYTES, APPLY_BATCH_ENTRIES
 from tallystick_node.consensus.members import Members
-from tallystick_node.consensus.settings import APPLY_BATCH_BYTES, APPLY_BATCH_ENTRIES
 from tallystick_node.storage.journal.journal import HardState, Journal
 
 LogTuple = tuple[bytes, int, int]

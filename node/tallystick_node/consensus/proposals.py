@@ -19,11 +19,7 @@ from typing import Generic, TypeVar
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import MemberChange
-from tallystick_node.consensus.settings import (
-    MAX_ENTRY_PROPOSALS,
-    MAX_PENDING_BYTES,
-    MAX_PENDING_PROPOSALS,
-)
+from tallystick_node.consensus.limits import MAX_ENTRY_PROPOSALS, MAX_PENDING_BYTES, MAX_PENDING_PROPOSALS
 
 _OVERHEAD_BYTES = 32
 """Size of a proposal's id and lengths in an entry."""

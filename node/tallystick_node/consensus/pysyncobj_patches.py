@@ -1,21 +1,29 @@
-"""Replacements for pysyncobj's poller, pickle, nodes, serializer and match indexes.
+"""Make pysyncobj 0.3.17 use the node's clock, randomness, log and messages, and never sockets, files or pickle.
 
-Importing this module patches pysyncobj for the entire process, since it has no other way to replace these parts.
+Importing this module patches pysyncobj for the entire process, since it has no other way to replace these parts. The
+rules that pysyncobj lacks or gets wrong are in `raft.py`. Only these two modules use its private names.
 """
 
 from __future__ import annotations
 
 import _socket
 import logging
+import queue
+import random
 import socket
 import zlib
 from collections.abc import Callable
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import pysyncobj.pickle as engine_pickle
 import pysyncobj.syncobj as engine
+from pysyncobj.config import FAIL_REASON, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.version import VERSION
+
+from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, LogEntry, RaftMessage, VoteReply, VoteRequest
+from tallystick_node.consensus.log import RaftLog
+from tallystick_node.consensus.tuning import Tuning
 
 PINNED_VERSION: Final = "0.3.17"
 if VERSION != PINNED_VERSION:
@@ -27,23 +35,136 @@ if VERSION != PINNED_VERSION:
 # pysyncobj replaces this function on every system by one that works only on Windows, which breaks other libraries.
 socket.inet_ntop = _socket.inet_ntop
 
-
-class _NoPoller:
-    """Replaces pysyncobj's poller, since the transport has its own sockets."""
-
-    def poll(self, timeout_s: float) -> None:
-        """Return at once."""
+LEADER: Final = engine._RAFT_STATE.LEADER  # noqa: SLF001
+CANDIDATE: Final = engine._RAFT_STATE.CANDIDATE  # noqa: SLF001
+FOLLOWER: Final = engine._RAFT_STATE.FOLLOWER  # noqa: SLF001
 
 
-def _refuse_pickle(*_: object, **__: object) -> NoReturn:
-    raise RuntimeError("pickle is never used")
+Message = dict[str, Any]
+"""A message of pysyncobj. Values are ints, bools, strings and lists of (command, index, term)."""
 
 
-class _TentativeDeletion(logging.Filter):
-    """Suppresses pysyncobj's warning about truncated entries. Deletions are tentative here, see `log.py`."""
+class PatchedSyncObj(engine.SyncObj):  # type: ignore[misc]
+    """pysyncobj without I/O. It applies no entries, and only reports their indexes.
 
-    def filter(self, record: logging.LogRecord) -> bool:
-        return not str(record.msg).startswith("truncating already-applied")
+    Args:
+        durable_index: returns the last index of the log that is synced.
+        send: gets each message of pysyncobj, with its receiver.
+    """
+
+    _SyncObj__otherNodes: set[Node]
+    _SyncObj__readonlyNodes: set[Node]
+    _SyncObj__raftElectionDeadline: float
+    _SyncObj__raftLeader: Node | None
+    _SyncObj__raftNextIndex: dict[Node, int]
+    _SyncObj__lastResponseTime: dict[Node, float]
+    _SyncObj__commandsWaitingCommit: dict[int, object]
+    _SyncObj__raftLastApplied: int
+    _SyncObj__raftCommitIndex: int
+
+    def __init__(
+        self,
+        node_id: str,
+        raft_log: RaftLog,
+        durable_index: Callable[[], int],
+        send: Callable[[Node, Message], None],
+        *,
+        tuning: Tuning,
+        clock: Callable[[], float],
+        rng: random.Random,
+    ) -> None:
+        self._clock = clock
+        self._rng = rng
+        self._raft_log = raft_log
+        self.committed: list[int] = []
+        """Indexes of newly committed entries, in order, until the replica takes them."""
+        self.refused = 0
+        """Number of proposals that did not get into the log, until the replica resets it."""
+        self._bind()
+        engine.createJournal = lambda _file: raft_log
+        super().__init__(Peer(node_id), [], self._conf(tuning), transport=_Transport(send))
+        self._SyncObj__raftLastApplied = raft_log.committed_index
+        self._SyncObj__raftMatchIndex = DurableMatchIndex(durable_index)
+        self._SyncObj__serializer = _NoSerializer()
+        raft_log.restore_hidden_entries()
+
+    @property
+    def term(self) -> int:
+        """Current term."""
+        return int(self._SyncObj__raftCurrentTerm)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this member leads, as far as it knows."""
+        return bool(self._SyncObj__raftState == LEADER)
+
+    @property
+    def is_candidate(self) -> bool:
+        """Whether this member is standing for election."""
+        return bool(self._SyncObj__raftState == CANDIDATE)
+
+    @property
+    def leader_id(self) -> str | None:
+        """Id of the leader, or None if unknown."""
+        leader = self._SyncObj__raftLeader
+        return None if leader is None else str(leader.id)
+
+    @property
+    def commit_index(self) -> int:
+        """Index of the last entry that is known to be committed."""
+        return int(self._SyncObj__raftCommitIndex)
+
+    @staticmethod
+    def _conf(tuning: Tuning) -> SyncObjConf:
+        return SyncObjConf(
+            autoTick=False,
+            appendEntriesUseBatch=False,  # a commit would wait for the next heartbeat (fault 11 of pysyncobj)
+            appendEntriesPeriod=tuning.heartbeat_s,
+            appendEntriesBatchSizeBytes=tuning.append_batch_bytes,
+            raftMinTimeout=tuning.election_min_s,
+            raftMaxTimeout=tuning.election_max_s,
+            leaderFallbackTimeout=tuning.election_max_s,
+            connectionTimeout=max(3.5, tuning.election_max_s),
+            commandsQueueSize=16,
+            commandsWaitLeader=False,
+            dynamicMembershipChange=False,
+            useFork=False,
+        )
+
+    def _bind(self) -> None:
+        """Set pysyncobj's clock and randomness, which are global, before each call: a simulation has many members."""
+        engine.monotonicTime = self._clock
+        engine.random = self._rng
+
+    def _drop_late_commands(self) -> None:
+        """Discard commands left in pysyncobj's queue by a tick that lasted too long: one could be proposed twice."""
+        while True:
+            try:
+                self._SyncObj__commandsQueue.get_nowait()
+            except queue.Empty:
+                return
+            self.refused += 1
+
+    def _on_outcome(self, _result: object, error: int) -> None:
+        """Count a failed proposal. The result of a successful one follows when it is applied."""
+        if error in (FAIL_REASON.MISSING_LEADER, FAIL_REASON.QUEUE_FULL, FAIL_REASON.NOT_LEADER):
+            self.refused += 1
+
+    # Overrides of pysyncobj's methods.
+
+    def _SyncObj__doApplyCommand(self, _command: bytes) -> None:  # noqa: N802
+        self.committed.append(self.raftLastApplied + 1)
+
+    def _SyncObj__getEntries(  # noqa: N802
+        self, first: int | None, count: int | None = None, max_bytes: int | None = None
+    ) -> list[tuple[bytes, int, int]]:
+        return self._raft_log.window(first, count, max_bytes)
+
+    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
+        """Do nothing: compaction is done by `Replica.compact`."""
+
+    def _SyncObj__parseChangeClusterRequest(self, _command: bytes) -> Any:  # noqa: N802
+        return None
 
 
 class Peer(Node):  # type: ignore[misc]
@@ -55,19 +176,6 @@ class Peer(Node):  # type: ignore[misc]
 
     def __hash__(self) -> int:
         return self._hash
-
-
-class DisabledSerializer:
-    """Replaces pysyncobj's serializer, since states are never pickled, sent or loaded by it."""
-
-    def getTransmissionData(self, _node: Node) -> None:  # noqa: N802
-        return None
-
-    def setTransmissionData(self, _data: object) -> bool:  # noqa: N802
-        return False
-
-    def cancelTransmisstion(self, _node: Node) -> None:  # noqa: N802
-        return None
 
 
 class DurableMatchIndex(dict[Node, int]):
@@ -86,6 +194,141 @@ class DurableMatchIndex(dict[Node, int]):
 
     def __setitem__(self, node: Node, index: int) -> None:
         super().__setitem__(node, max(index, self.get(node, 0)) if index else 0)
+
+
+# Messages. Pickled data, dumps and commands have no protobuf field, so they can be neither sent nor received.
+
+
+class UnknownMessageError(Exception):
+    """pysyncobj tried to send a message that is not supported."""
+
+
+def _encode_append_entries(message: Message) -> AppendEntries:
+    if "prevLogIdx" not in message:
+        return AppendEntries(needs_snapshot=True)
+    if "transmission" in message:
+        raise UnknownMessageError("an entry was cut in pieces: it is larger than admitted")
+    if message["prevLogIdx"] is None:
+        raise UnknownMessageError("a peer is to be sent what comes behind the end of the log")
+    return AppendEntries(
+        prev_index=message["prevLogIdx"],
+        prev_term=message["prevLogTerm"],
+        commit_index=message["commit_index"],
+        entries=[LogEntry(index=index, term=term, data=data) for data, index, term in message["entries"]],
+    )
+
+
+def encode_message(message: Message, term: int) -> RaftMessage:
+    """Convert a message of pysyncobj.
+
+    Raises:
+        UnknownMessageError: this kind of message is not supported.
+    """
+    kind = message["type"]
+    if kind == "append_entries":
+        return RaftMessage(term=message["term"], append_entries=_encode_append_entries(message))
+    if kind == "next_node_idx":
+        reply = AppendReply(next_index=message["next_node_idx"], reset=message["reset"], success=message["success"])
+        return RaftMessage(term=term, append_reply=reply)
+    if kind == "request_vote":
+        request = VoteRequest(last_index=message["last_log_index"], last_term=message["last_log_term"])
+        return RaftMessage(term=message["term"], vote_request=request)
+    if kind == "response_vote":
+        return RaftMessage(term=message["term"], vote_reply=VoteReply())
+    raise UnknownMessageError(str(kind))
+
+
+def _decode_append_entries(message: RaftMessage) -> Message:
+    body = message.append_entries
+    decoded: Message = {"type": "append_entries", "term": message.term, "commit_index": body.commit_index}
+    if body.needs_snapshot:
+        return {**decoded, "commit_index": 0}  # this notice must commit nothing (fault 2 of pysyncobj)
+    return {
+        **decoded,
+        "prevLogIdx": body.prev_index,
+        "prevLogTerm": body.prev_term,
+        "entries": [(entry.data, entry.index, entry.term) for entry in body.entries],
+    }
+
+
+def _decode_append_reply(message: RaftMessage) -> Message:
+    body = message.append_reply
+    return {"type": "next_node_idx", "next_node_idx": body.next_index, "reset": body.reset, "success": body.success}
+
+
+def _decode_vote_request(message: RaftMessage) -> Message:
+    body = message.vote_request
+    return {
+        "type": "request_vote",
+        "term": message.term,
+        "last_log_index": body.last_index,
+        "last_log_term": body.last_term,
+    }
+
+
+def _decode_vote_reply(message: RaftMessage) -> Message:
+    return {"type": "response_vote", "term": message.term}
+
+
+_DECODERS: Final = {
+    "append_entries": _decode_append_entries,
+    "append_reply": _decode_append_reply,
+    "vote_request": _decode_vote_request,
+    "vote_reply": _decode_vote_reply,
+}
+
+
+def decode_message(message: RaftMessage) -> Message:
+    """Convert a received message for pysyncobj. Its kind must be in `_DECODERS`."""
+    return _DECODERS[message.WhichOneof("body") or ""](message)
+
+
+# Parts of pysyncobj that are replaced.
+
+
+class _Transport:
+    """Replaces pysyncobj's transport."""
+
+    ready = True
+
+    def __init__(self, send: Callable[[Node, Message], None]) -> None:
+        self.send = send
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        if name.startswith("setOn") or name == "destroy":  # callbacks are not needed: `RaftCore` is called directly
+            return lambda *_: None
+        raise AttributeError(name)
+
+
+class _NoSerializer:
+    """Replaces pysyncobj's serializer, since states are never pickled, sent or loaded by it."""
+
+    def getTransmissionData(self, _node: Node) -> None:  # noqa: N802
+        return None
+
+    def setTransmissionData(self, _data: object) -> bool:  # noqa: N802
+        return False
+
+    def cancelTransmisstion(self, _node: Node) -> None:  # noqa: N802
+        return None
+
+
+class _NoPoller:
+    """Replaces pysyncobj's poller, since the transport has its own sockets."""
+
+    def poll(self, timeout_s: float) -> None:
+        """Return at once."""
+
+
+def _refuse_pickle(*_: object, **__: object) -> NoReturn:
+    raise RuntimeError("pickle is never used")
+
+
+class _TentativeDeletion(logging.Filter):
+    """Suppresses pysyncobj's warning about truncated entries. Deletions are tentative here, see `log.py`."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        return not str(record.msg).startswith("truncating already-applied")
 
 
 engine.logger.addFilter(_TentativeDeletion())

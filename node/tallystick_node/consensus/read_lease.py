@@ -1,7 +1,7 @@
 """A leader's lease, under which it answers linearizable reads without asking a majority (Ongaro's thesis, 6.4.1).
 
 A member gives no vote, not even to itself, for `VOTE_PAUSE_S` after a message of its leader and after its start
-(`raft/elections.py`). So once a majority has answered a read round, nobody else is elected until that long after the
+(`raft.py`). So once a majority has answered a read round, nobody else is elected until that long after the
 round was requested. The lease ends earlier, after `READ_LEASE_S`, since clocks differ in their rates.
 
 - Both times are constants: settings differ between nodes, and between two starts of one.
@@ -18,11 +18,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from tallystick_node.consensus.limits import READ_LEASE_S
 from tallystick_node.consensus.members import Members
-from tallystick_node.consensus.settings import READ_LEASE_S
-
-LEASE_VERSION: Final = 5
-"""Peer version from which members keep `VOTE_PAUSE_S`."""
 
 LEASE_READER: Final = ""
 """Stands for the node id in the read that requests a lease."""

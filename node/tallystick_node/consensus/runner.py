@@ -11,16 +11,16 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
-from tallystick.errors import NoLeader, NotFound, Overloaded, Reason, TallystickError, Unavailable
+from tallystick.errors import NoLeader, NotFound, Overloaded, Reason, TallystickError, Unavailable, Undecided, error_for
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
-from tallystick_node.consensus.full_disk import FullDisk
 from tallystick_node.consensus.interfaces import StateNotLoadedError, Transport
 from tallystick_node.consensus.log import CommittedEntryLostError
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.consensus.pending_callers import LEADER_WAIT_S, SWEEP_EVERY_S, PendingCallers
-from tallystick_node.consensus.replica import Replica
+from tallystick_node.consensus.proposals import Applied, Refused
+from tallystick_node.consensus.replica import Outcome, Replica
 from tallystick_node.consensus.sync_thread import SyncRunner, SyncThread
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.journal.journal import Flush, Journal
@@ -34,6 +34,25 @@ _MAX_WAIT_S: Final = 0.05
 _SINGLE_WAIT_S: Final = 1.0
 """The same for the only member of a cluster, which sends no heartbeats."""
 _COMPACT_EVERY_S: Final = 5.0
+
+LEADER_WAIT_S: Final = 0.5
+"""Time that a proposal waits for a leader. Then the caller tries another node."""
+
+_SWEEP_EVERY_S: Final = 0.05
+"""Interval between checks of the deadlines."""
+
+_REFUSALS: Final = {
+    Reason.NO_LEADER: "the leader changed; the command was not applied",
+    Reason.OVERLOADED: "too many commands are waiting for a majority; retry",
+    Reason.DISK_FULL: "the disk is full, or nearly: the node refuses writes and still serves reads",
+    Reason.MEMBER_NOT_FOUND: "the cluster does not have this member",
+    Reason.MEMBER_EXISTS: "the cluster already has this member",
+}
+
+_FULL_DISK_RETRY_S: Final = 0.25
+"""Pause before a write to a full disk is tried again."""
+
+_DiskPart: TypeAlias = Literal["journal", "state"]
 
 
 class Runner(Generic[Result]):
@@ -61,7 +80,7 @@ class Runner(Generic[Result]):
         self._transport: Transport | None = None
         self._clock = clock
         self._wake = asyncio.Event()
-        self._callers: PendingCallers[Result] = PendingCallers(clock, replica.give_up)
+        self._callers: _PendingCallers[Result] = _PendingCallers(clock, replica)
         self._id_prefix = id_prefix or secrets.token_bytes(8)
         self._open_syncer = open_syncer
         self._id_counter = 0
@@ -79,7 +98,7 @@ class Runner(Generic[Result]):
         """Done once the data is loaded that the next entries need."""
         self._leader_changed = asyncio.Event()
         self._snapshot_wanted = asyncio.Event()
-        self.full_disk = FullDisk(self._refuse_writes)
+        self.full_disk = FullDisk(replica)
 
     # The methods of `consensus.interfaces.Receiver`, called by the transport.
 
@@ -123,7 +142,7 @@ class Runner(Generic[Result]):
     @property
     def leading_commit_index(self) -> int | None:
         """The commit index, if this node is the leader as far as it knows."""
-        return self._replica.kernel.commit_index if self._replica.kernel.is_leader else None
+        return self._replica.raft.commit_index if self._replica.raft.is_leader else None
 
     @property
     def may_be_read(self) -> bool:
@@ -198,7 +217,7 @@ class Runner(Generic[Result]):
             NoLeader: this node does not lead, or no voter took over in time; then it continues to lead.
             NotFound: `MEMBER_NOT_FOUND`, the node is not another voter.
         """
-        if not self._replica.kernel.is_leader:
+        if not self._replica.raft.is_leader:
             raise NoLeader("this node is not the leader")
         if to_node_id == self._replica.node_id:
             return to_node_id
@@ -303,7 +322,7 @@ class Runner(Generic[Result]):
     async def _sync(self, syncer: SyncRunner, flush: Flush) -> bool:
         """Write and sync a flush. Return False if the node was stopped while the disk was full."""
         syncing = syncer.run(lambda: self._journal.write_flush(flush))
-        if self._replica.kernel.is_leader:
+        if self._replica.raft.is_leader:
             # Apply synced entries meanwhile. A follower does not, since the leader waits for its answer.
             await self._apply()
         while True:
@@ -337,9 +356,6 @@ class Runner(Generic[Result]):
         for proposal_id, outcome in self._replica.pop_outcomes():
             self._callers.resolve(proposal_id, outcome)
 
-    def _refuse_writes(self) -> None:
-        self._replica.accepts_writes = False
-
     async def _sleep(self) -> None:
         if self._replica.has_work and self._loading is None:
             await asyncio.sleep(0)  # a busy replica must not block other tasks
@@ -353,7 +369,7 @@ class Runner(Generic[Result]):
 
     async def _fail_expired(self) -> None:
         while True:
-            await asyncio.sleep(SWEEP_EVERY_S)
+            await asyncio.sleep(_SWEEP_EVERY_S)
             self._callers.fail_expired()
 
     def _send(self, messages: list[tuple[str, RaftMessage]]) -> None:
@@ -396,14 +412,114 @@ class Runner(Generic[Result]):
 
     def _log_leader(self) -> None:
         """Log each change of the leader."""
-        kernel = self._replica.kernel
-        if kernel.leader_id != self._leader_id:
-            self._leader_id = kernel.leader_id
+        raft = self._replica.raft
+        if raft.leader_id != self._leader_id:
+            self._leader_id = raft.leader_id
             self._leader_changed.set()
-            extra = {"event": "leader_changed", "leader_id": kernel.leader_id, "term": kernel.term}
-            log.info("the cluster has a new leader" if kernel.leader_id else "the cluster has no leader", extra=extra)
+            extra = {"event": "leader_changed", "leader_id": raft.leader_id, "term": raft.term}
+            log.info("the cluster has a new leader" if raft.leader_id else "the cluster has no leader", extra=extra)
 
     def _compact_if_due(self) -> None:
         if self._clock() >= self._next_compact_s:
             self._next_compact_s = self._clock() + _COMPACT_EVERY_S
             self._replica.compact()
+
+
+@dataclass(slots=True)
+class _Waiter(Generic[Result]):
+    future: asyncio.Future[Result]
+    leader_deadline_s: float
+    deadline_s: float
+
+
+class _PendingCallers(Generic[Result]):
+    """Resolves the future of each waiting caller.
+
+    One regular check covers all deadlines, so a waiting caller costs a future but no timer.
+    """
+
+    def __init__(self, clock: Callable[[], float], replica: Replica[Result]) -> None:
+        self._clock = clock
+        self._replica = replica
+        self._waiting: dict[bytes, _Waiter[Result]] = {}
+
+    def add(self, proposal_id: bytes, timeout_s: float) -> asyncio.Future[Result]:
+        """Return a future for the result. It fails with NoLeader, Overloaded or Undecided."""
+        now_s = self._clock()
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        leader_deadline_s = now_s + min(LEADER_WAIT_S, timeout_s)
+        self._waiting[proposal_id] = _Waiter(future, leader_deadline_s, now_s + timeout_s)
+        return future
+
+    def remove(self, proposal_id: bytes) -> None:
+        """Withdraw the proposal of a caller that stopped waiting."""
+        if self._waiting.pop(proposal_id, None) is not None:
+            self._replica.give_up(proposal_id)
+
+    def resolve(self, proposal_id: bytes, outcome: Outcome[Result]) -> None:
+        """Pass an outcome to its caller, if it still waits."""
+        waiter = self._waiting.pop(proposal_id, None)
+        if waiter is None or waiter.future.done():
+            return
+        if isinstance(outcome, Applied):
+            waiter.future.set_result(outcome.result)
+        else:
+            waiter.future.set_exception(_error_from_outcome(outcome))
+
+    def fail_expired(self) -> None:
+        """Fail the proposals whose deadline is over."""
+        now_s = self._clock()
+        for proposal_id, waiter in list(self._waiting.items()):
+            if now_s >= waiter.leader_deadline_s and self._replica.give_up(proposal_id, only_queued=True):
+                self._fail(proposal_id, NoLeader("no leader: no majority is reachable, or an election is in progress"))
+            elif now_s >= waiter.deadline_s:
+                self._replica.give_up(proposal_id)
+                self._fail(proposal_id, Undecided("no majority acknowledged this in time"))
+
+    def fail_all(self) -> None:
+        """Fail all proposals because the node stops. Queued ones were not applied; sent ones are undecided."""
+        for proposal_id in list(self._waiting):
+            if self._replica.give_up(proposal_id):
+                self._fail(proposal_id, NoLeader("this node is stopping", reason=Reason.STOPPING))
+            else:
+                self._fail(proposal_id, Undecided("this node stopped before the outcome was known"))
+
+    def _fail(self, proposal_id: bytes, error: TallystickError) -> None:
+        waiter = self._waiting.pop(proposal_id, None)
+        if waiter is not None and not waiter.future.done():
+            waiter.future.set_exception(error)
+
+
+def _error_from_outcome(outcome: Outcome[Result]) -> TallystickError:
+    if isinstance(outcome, Refused):
+        return error_for(outcome.reason, _REFUSALS.get(outcome.reason, "the leader refused the command"))
+    return Undecided("the leader changed before the outcome was known")
+
+
+class FullDisk:
+    """Whether the disk has no space for the journal or the state.
+
+    The replica refuses writes once the disk is full. The node's check of free space lets it accept them again.
+
+    Attributes:
+        part: the part that cannot be written, or None. Meanwhile nothing is committed here, and the applied state can
+            be read.
+    """
+
+    def __init__(self, replica: Replica[Any]) -> None:
+        self._replica = replica
+        self.part: _DiskPart | None = None
+
+    async def wait(self, part: _DiskPart) -> None:
+        """Record that a part could not be written, and wait before the next try."""
+        if self.part is None:
+            log.error("disk full", extra={"event": "disk_full", "what": part})
+            self.part = part
+            self._replica.accepts_writes = False
+        await asyncio.sleep(_FULL_DISK_RETRY_S)
+
+    def written(self, part: _DiskPart) -> None:
+        """Record that a part was written, which ends its pause."""
+        if self.part == part:
+            log.warning("disk has space again", extra={"event": "disk_has_room", "what": part})
+            self.part = None

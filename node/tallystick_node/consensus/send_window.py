@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from tallystick_node.consensus.settings import SEND_WINDOW_BYTES, SEND_WINDOW_TIMEOUT_S
+from tallystick_node.consensus.limits import SEND_WINDOW_BYTES, SEND_WINDOW_TIMEOUT_S
 
 
 @dataclass(slots=True)

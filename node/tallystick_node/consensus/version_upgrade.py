@@ -22,12 +22,12 @@ from tallystick_node.versions import NEWEST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """The leader's view of its cluster.
+class VersionView:
+    """What the leader knows when it chooses the version.
 
     Attributes:
         members: newest ones in its log, committed or not.
-        linked: newest minor peer version that each connected node reads.
+        peer_versions: newest minor peer version that each connected node reads.
         informed: members that have the newest members in their log.
         is_settled: those members, and an entry of the leader's own term, are committed.
         is_unused: no command was ever added to the log.
@@ -35,20 +35,20 @@ class Known:
     """
 
     members: Members
-    linked: Mapping[str, int]
+    peer_versions: Mapping[str, int]
     informed: frozenset[str]
     is_settled: bool
     is_unused: bool
     effects_id: bytes = b""
 
 
-def raised_members(leader_id: str, known: Known) -> Members | None:
+def raised_members(leader_id: str, view: VersionView) -> Members | None:
     """Return the members with a higher version if all of them read it, else None."""
-    members, others = known.members, [node_id for node_id in known.members.node_ids if node_id != leader_id]
-    unknown = NEWEST_VERSION if known.is_unused else FIRST_VERSION
-    version = min([NEWEST_VERSION, *(known.linked.get(node_id, unknown) for node_id in others)])
+    members, others = view.members, [node_id for node_id in view.members.node_ids if node_id != leader_id]
+    unknown = NEWEST_VERSION if view.is_unused else FIRST_VERSION
+    version = min([NEWEST_VERSION, *(view.peer_versions.get(node_id, unknown) for node_id in others)])
     if version <= members.version:
         return None
-    if known.is_unused or (known.is_settled and known.informed.issuperset(others)):
-        return members.numbered(version, members.group, members.effects_id or known.effects_id)
+    if view.is_unused or (view.is_settled and view.informed.issuperset(others)):
+        return members.numbered(version, members.group, members.effects_id or view.effects_id)
     return None

@@ -38,7 +38,7 @@ from tallystick_node.consensus.cluster_clock import ClusterClock
 from tallystick_node.consensus.members import EFFECTS_ID_BYTES, Member, Members, from_proto
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_FILE_NAME
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME, ClusterView, ContextRuntime
 from tallystick_node.contexts.services.registry import ContextRegistry

@@ -45,11 +45,10 @@ from tallystick_node.storage.limits import WAITING_COMMANDS
 from tallystick_node.storage.replaced_folder import move_replaced_data, replaced_data_id
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import STATE_NAME, discard, finish_interrupted_install, move_damaged_state
+from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
-ENCRYPTION_VERSION: Final = 4
-"""Peer version from which every member reads the copies of an encrypted node."""
 
 EncryptionState: TypeAlias = Literal["off", "on", "waits_for_upgrade", "waits_for_restart", "waits_for_disk_space"]
 _WAITING_REASONS: Final = {
@@ -91,7 +90,7 @@ class DataFolder:
 
     def encryption_at(self, cluster_version: int) -> EncryptionState:
         """Return the state of encryption, now that the cluster has this version."""
-        may_restart = self.encryption == "waits_for_upgrade" and cluster_version >= ENCRYPTION_VERSION
+        may_restart = self.encryption == "waits_for_upgrade" and cluster_version >= Since.ENCRYPTION
         return "waits_for_restart" if may_restart else self.encryption
 
 
@@ -172,7 +171,7 @@ def _may_encrypt(config: NodeConfig, host: Host) -> bool:
         members, is_empty = _members(database), journal.last_index == 0 or journal.hard_state.term == 0
     if config.tls is None and len(members.all) > 1:
         raise tls_needed()
-    return is_empty or members.version >= ENCRYPTION_VERSION or len(members.all or config.members) == 1
+    return is_empty or members.version >= Since.ENCRYPTION or len(members.all or config.members) == 1
 
 
 def _members(database: Database) -> Members:

@@ -64,7 +64,7 @@ class MemberData:
         self._fail = fail
         self._is_reported = False
         self.logs: Final = MemberLogs(
-            local.node_id, local.data_id, replica.kernel.acknowledged, on_new_folder=replica.forget_log
+            local.node_id, local.data_id, replica.raft.acknowledged, on_new_folder=replica.forget_log
         )
         self._load()
         replica.folders = self.logs
@@ -133,8 +133,8 @@ class MemberData:
             log.warning("the file with the log positions of members is damaged; starting a new one", extra=extra)
 
     def _report(self, links: PeerLinks) -> None:
-        if self._replica.kernel.is_leader:
-            message = RaftMessage(term=self._replica.kernel.term, member_logs=self.logs.to_proto())
+        if self._replica.raft.is_leader:
+            message = RaftMessage(term=self._replica.raft.term, member_logs=self.logs.to_proto())
             for peer_id in sorted(links.connected):
                 links.send(peer_id, message)
 

@@ -23,7 +23,7 @@ from tallystick_node.config.parsers import split_address
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica_digests import ReplicaDivergedError
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.host.interface import Host
 from tallystick_node.joining.calls import serve_join
 from tallystick_node.joining.empty_node import EmptyNode, Start
@@ -72,7 +72,7 @@ class Node:
     @property
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows."""
-        return self._parts.replica.kernel.is_leader
+        return self._parts.replica.raft.is_leader
 
     @property
     def is_ready(self) -> bool:
@@ -84,7 +84,7 @@ class Node:
     @property
     def has_lost_writes(self) -> bool:
         """Whether this node has committed entries that the other members lost."""
-        return self._parts.replica.kernel.lost_index > 0
+        return self._parts.replica.raft.lost_index > 0
 
     @property
     def log_end(self) -> LogEnd:
@@ -175,7 +175,7 @@ class Node:
 
     async def _transfer_leadership(self) -> None:
         """Transfer leadership, so that the others need not wait for an election timeout."""
-        if self._parts.replica.kernel.is_leader and self._parts.replica.can_transfer_leadership:
+        if self._parts.replica.raft.is_leader and self._parts.replica.can_transfer_leadership:
             with contextlib.suppress(NoLeader):
                 leader_id = await self._parts.runner.transfer_leadership(None, _TRANSFER_S)
                 log.info(
@@ -194,7 +194,7 @@ class Node:
         Peers forget removed nodes when they restart, so "unknown" counts too if this node's log ends with its removal.
         """
         replica, links, node_id, config = self._parts.replica, self._parts.links, self._config.node_id, self._config
-        if replica.kernel.term == 0:
+        if replica.raft.term == 0:
             return
         reporting = links.removed_by
         if node_id in replica.decided_members.node_ids and node_id not in replica.members.node_ids:

@@ -85,7 +85,7 @@ class NodeStatus:
     @property
     def has_leader(self) -> bool:
         """Whether this node knows the current leader."""
-        return self._replica.kernel.leader_id is not None
+        return self._replica.raft.leader_id is not None
 
     def is_serving(self) -> bool:
         """Return whether this node can answer linearizable reads."""
@@ -93,9 +93,9 @@ class NodeStatus:
 
     def node_position(self) -> NodePosition:
         """Return the node's position, the leader's endpoint and the time since the last contact with a leader."""
-        kernel = self._replica.kernel
-        age_ms = int((self._host.consensus_clock() - kernel.last_leader_contact_s) * 1000)
-        leader = kernel.members.get(kernel.leader_id or "")
+        raft = self._replica.raft
+        age_ms = int((self._host.consensus_clock() - raft.last_leader_contact_s) * 1000)
+        leader = raft.members.get(raft.leader_id or "")
         leader_endpoint = leader.client_endpoint if leader is not None else ""
         age_ms = min(max(age_ms, 0), _MAX_AGE_MS)
         return NodePosition(self._database.position, leader_endpoint, age_ms, self._database.reads.leases.epoch_floor)
@@ -163,7 +163,7 @@ class NodeStatus:
             **({Reason.DISK_FULL: ""} if full else {}),
             **{f"{DIVERGED}:{node_id}": "" for node_id in sorted(diverged)},
             **self._certificate_alarms(),
-            **({f"{LOST_WRITES}:{self._config.node_id}": ""} if self._replica.kernel.lost_index else {}),
+            **({f"{LOST_WRITES}:{self._config.node_id}": ""} if self._replica.raft.lost_index else {}),
             **{f"{LOST_DATA}:{node_id}": why for node_id, why in self._lost_data().items()},
             **{f"{ARCHIVE}:{name}": why for name, why in self._retention.failing_archives.items()},
             **self._time.alarms,

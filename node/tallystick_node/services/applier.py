@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.consensus.entries import decode_entry
 from tallystick_node.consensus.interfaces import CommittedEntry, StateNotLoadedError
-from tallystick_node.consensus.settings import APPLY_BATCH_BYTES, APPLY_BATCH_ENTRIES
+from tallystick_node.consensus.limits import APPLY_BATCH_BYTES, APPLY_BATCH_ENTRIES
 from tallystick_node.core.leases import LeaseRecord, LeaseResult
 from tallystick_node.core.state_machine import Command, Event, Outcome
 from tallystick_node.core.types import Applied, LogRecord

@@ -20,9 +20,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from tallystick_node.consensus.limits import APPLY_BATCH_ENTRIES
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
-from tallystick_node.consensus.settings import APPLY_BATCH_ENTRIES
 from tallystick_node.services.applier import Outcomes, apply_journal
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles, write_whole

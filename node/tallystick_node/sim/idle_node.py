@@ -76,7 +76,7 @@ class IdleNode:
 
     def retention(self) -> Periodic:
         """Return the task that applies retention policies."""
-        return Periodic(self._config.retention_every_s, self._would_retain, self._parts.replica.kernel.is_leader)
+        return Periodic(self._config.retention_every_s, self._would_retain, self._parts.replica.raft.is_leader)
 
     def payload_collection(self) -> Periodic:
         """Return the task that deletes unused payloads."""
@@ -96,7 +96,7 @@ class IdleNode:
     def _would_collect(self, in_s: float) -> bool:
         reads, after = self._parts.database.reads.payloads, ""
         before_ms = max(0, self._unix_ms_in(in_s - self._config.payload_grace_s))
-        while self._parts.replica.kernel.is_leader:
+        while self._parts.replica.raft.is_leader:
             page = reads.usages(after, _PAGE)
             if any(reads.is_collectable(usage.namespace, before_ms) for usage in page.items):
                 return True
@@ -106,7 +106,7 @@ class IdleNode:
         return False
 
     def _would_retain(self, in_s: float) -> bool:
-        if not self._parts.replica.kernel.is_leader:
+        if not self._parts.replica.raft.is_leader:
             return False
         reader, now_ms = self._parts._log_reader, self._unix_ms_in(in_s)
         try:

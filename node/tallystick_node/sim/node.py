@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick_node.config.values import Member, NodeConfig
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME
 from tallystick_node.peers.identity import LogEnd
 from tallystick_node.runtime.member_data import Replaced

@@ -137,7 +137,7 @@ class CatchUp:
 
     def _peers_leader_first(self) -> list[tuple[str, str]]:
         """Return ids and endpoints of the peers. The leader comes first, since it is never behind."""
-        leader_id = self._parts.replica.kernel.leader_id
+        leader_id = self._parts.replica.raft.leader_id
         endpoints = {node_id: at for node_id, at in self._endpoints().items() if node_id != self._local.node_id}
         return sorted(endpoints.items(), key=lambda item: (item[0] != leader_id, item[0]))
 

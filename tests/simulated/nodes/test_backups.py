@@ -12,7 +12,7 @@ from tallystick._backup import stream_backup
 from tallystick.errors import Overloaded, TallystickError, Unavailable
 from tallystick.testing import SimCluster
 from tallystick_node.backups.limits import BACKUP_STALL_S
-from tallystick_node.consensus.settings import READ_LEASE_S
+from tallystick_node.consensus.limits import READ_LEASE_S
 from tests.seeds.restored_backups import Saved, restore_all
 from tests.simulated.contexts.test_contexts import at
 

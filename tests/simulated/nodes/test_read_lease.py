@@ -8,7 +8,7 @@ import pytest
 
 from tallystick import ops
 from tallystick.errors import Unavailable
-from tallystick_node.consensus.settings import READ_LEASE_S
+from tallystick_node.consensus.limits import READ_LEASE_S
 from tallystick_node.sim.cluster import SimCluster
 
 READS = 200

@@ -10,9 +10,8 @@ from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, LogEntry, Ra
 from tallystick_node.consensus import members as cluster
 from tallystick_node.consensus.entries import encode_commands
 from tallystick_node.consensus.interfaces import CommittedEntry
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.consensus.request_handler import Addressed, Outcome
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.replica import AddressedMessages, Outcome, Replica
+from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.sim.disk import SimFiles
 from tallystick_node.storage.journal.journal import SEGMENT_BYTES, Flush, Journal
 
@@ -115,7 +114,7 @@ class Member:
             effects_id=f"of {name}".encode(),
             lease_clock=self.clock,
         )
-        self.kernel = self.replica.kernel
+        self.raft = self.replica.raft
         for peer in peers:
             self.replica.peer_connected(peer)
 
@@ -130,14 +129,14 @@ class Member:
             self.journal.write_flush(flush)
             self.journal.finish_flush(flush)
 
-    def cycle(self) -> Addressed:
+    def cycle(self) -> AddressedMessages:
         """One turn of the control loop; returns all that was sent."""
         ready = self.replica.step()
         self.sync(ready.flush)
         self.replica.apply()
         return ready.send_now + self.replica.pop_deferred_messages()
 
-    def settle(self) -> Addressed:
+    def settle(self) -> AddressedMessages:
         """Turns until there is nothing to do at once; returns all that was sent."""
         sent = self.cycle()
         for _ in range(100):
@@ -146,24 +145,24 @@ class Member:
             sent += self.cycle()
         raise AssertionError("the member is never done")
 
-    def wait(self, seconds: float) -> Addressed:
+    def wait(self, seconds: float) -> AddressedMessages:
         """Time passes, and the member wakes up once."""
         self.clock.now_s += seconds
         return self.settle()
 
-    def lead(self, voters: str = "b") -> Addressed:
+    def lead(self, voters: str = "b") -> AddressedMessages:
         """Elects it, with the votes of these peers; returns what it sent as a leader."""
         self.settle()
-        self.wait(self.kernel.next_deadline_s - self.clock.now_s + 0.01)
+        self.wait(self.raft.next_deadline_s - self.clock.now_s + 0.01)
         for voter in voters:
-            grant = RaftMessage(term=self.kernel.term)
-            grant.pre_vote_reply.asked_term = self.kernel.term + 1
+            grant = RaftMessage(term=self.raft.term)
+            grant.pre_vote_reply.asked_term = self.raft.term + 1
             self.receive(voter, grant)
         self.settle()
         for voter in voters:
-            self.receive(voter, RaftMessage(term=self.kernel.term, vote_reply=VoteReply()))
+            self.receive(voter, RaftMessage(term=self.raft.term, vote_reply=VoteReply()))
         sent = self.settle()
-        assert self.kernel.is_leader
+        assert self.raft.is_leader
         return sent
 
     def verdicts(self) -> dict[bytes, Outcome[bytes]]:
@@ -258,7 +257,7 @@ class Group:
 
     def leaders(self) -> list[str]:
         """Who believes to lead."""
-        return [name for name, member in self.members.items() if member.kernel.is_leader]
+        return [name for name, member in self.members.items() if member.raft.is_leader]
 
 
 def data(command: bytes, proposal_id: bytes = b"0123456789abcdef") -> bytes:
@@ -289,6 +288,6 @@ def ask_vote(term: int, last: tuple[int, int]) -> RaftMessage:
     return RaftMessage(term=term, vote_request=VoteRequest(last_index=last[0], last_term=last[1]))
 
 
-def bodies(messages: Addressed, kind: str) -> list[RaftMessage]:
+def bodies(messages: AddressedMessages, kind: str) -> list[RaftMessage]:
     """Those of one kind."""
     return [message for _, message in messages if message.WhichOneof("body") == kind]

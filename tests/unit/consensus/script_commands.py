@@ -31,8 +31,8 @@ from typing import Final
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
 from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.proposals import Applied, Refused
-from tallystick_node.consensus.request_handler import Addressed, Outcome
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.replica import AddressedMessages, Outcome
+from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.sim.disk import SimFiles
 from tests.unit.consensus.helpers import Clock, IndexMachine, Member, install
 
@@ -170,7 +170,7 @@ class Stage:
             self._write(f"{name} reads at {node.machine.applied_index}")
         replica.compact()
 
-    def _send(self, name: str, messages: Addressed) -> None:
+    def _send(self, name: str, messages: AddressedMessages) -> None:
         self._letters += [(name, target, message.SerializeToString()) for target, message in messages]
 
     def _tell(self, name: str, proposal_id: bytes, verdict: Outcome[bytes]) -> None:
@@ -215,7 +215,7 @@ class Stage:
             if node.member is not None:
                 journal = node.member.journal
                 extent = f"{journal.first_index}..{journal.last_index}, applied {node.machine.applied_index}"
-                self._write(f"{name} has {extent}, decided {node.member.kernel.commit_index}")
+                self._write(f"{name} has {extent}, decided {node.member.raft.commit_index}")
 
     # What is done.
 
@@ -276,12 +276,12 @@ class Stage:
 def _role(node: _Node) -> str:
     if node.member is None:
         return "is down"
-    kernel = node.member.kernel
-    if kernel.is_leader:
-        return f"leads in term {kernel.term}"
-    if kernel.is_candidate:
-        return f"asks for votes in term {kernel.term}"
-    return f"follows {kernel.leader_id or 'nobody'} in term {kernel.term}"
+    raft = node.member.raft
+    if raft.is_leader:
+        return f"leads in term {raft.term}"
+    if raft.is_candidate:
+        return f"asks for votes in term {raft.term}"
+    return f"follows {raft.leader_id or 'nobody'} in term {raft.term}"
 
 
 def _wanted(node: _Node) -> str | None:
@@ -303,6 +303,6 @@ def _installed(node: _Node) -> str:
 
 
 def _entries(member: Member) -> str:
-    journal, commit_index = member.journal, member.kernel.commit_index
+    journal, commit_index = member.journal, member.raft.commit_index
     indexes = range(journal.first_index, journal.last_index + 1)
     return "".join(f"{i}.{journal.term_at(i)}{' | ' if i == commit_index else ' '}" for i in indexes).rstrip()

@@ -35,7 +35,7 @@ class TimedMember(Member):
 
     def answer(self, peer: str, *, with_clocks: bool = True) -> None:
         """A peer has all that this leader has, and says what time it is."""
-        reply = RaftMessage(term=self.kernel.term)
+        reply = RaftMessage(term=self.raft.term)
         reply.append_reply.next_index = self.journal.last_index + 1
         reply.append_reply.success = True
         if with_clocks:

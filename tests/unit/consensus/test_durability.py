@@ -9,16 +9,17 @@ from typing import Any
 
 import pytest
 
+from tallystick_node.consensus.limits import VOTE_PAUSE_S
 from tallystick_node.consensus.log import RaftLog
-from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import Replica, StepOutput
-from tallystick_node.consensus.settings import VOTE_PAUSE_S, Tuning
+from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.storage.journal import journal as journal_module
 from tests.seeds.seed import Plan, SeedPassed, run_seed
 from tests.unit.consensus.helpers import TUNING, Member, RecordingMachine, accepted, append, ask_vote, bodies
 
 
-class BoastfulKernel(RaftCore):
+class BoastfulRaft(RaftCore):
     """Without the fix: the leader counts itself for what it has not synced."""
 
     def __init__(
@@ -35,9 +36,9 @@ class BoastfulKernel(RaftCore):
 
 
 class BoastfulReplica(Replica[bytes]):
-    """Runs a `BoastfulKernel`."""
+    """Runs a `BoastfulRaft`."""
 
-    _make_raft = BoastfulKernel
+    _make_raft = BoastfulRaft
 
 
 def test_an_acknowledgement_waits_for_the_disk() -> None:
@@ -75,8 +76,8 @@ def test_only_a_leaders_entries_leave_before_the_disk_has_them(monkeypatch: pyte
         ready = step(replica)
         for _, message in ready.send_now:
             assert message.HasField("append_entries")
-            assert replica.kernel.is_leader
-            assert message.term == replica.kernel.term
+            assert replica.raft.is_leader
+            assert message.term == replica.raft.term
             seen.append(ready.flush is not None)
         return ready
 
@@ -95,12 +96,12 @@ def _committed_unsynced(replica_class: type[Replica[bytes]]) -> bool:
     member.replica.propose(b"p" * 16, b"x")
     ready = member.replica.step()
     for peer in "bc":
-        member.kernel.receive(peer, accepted(1, 3))
-    member.kernel.step()
-    committed = member.kernel.commit_index >= 3
+        member.raft.receive(peer, accepted(1, 3))
+    member.raft.step()
+    committed = member.raft.commit_index >= 3
     member.sync(ready.flush)
-    member.kernel.step()
-    assert member.kernel.commit_index == 3
+    member.raft.step()
+    assert member.raft.commit_index == 3
     return committed
 
 
@@ -120,7 +121,7 @@ def test_nothing_is_applied_before_this_disk_has_it() -> None:
     ready = member.replica.step()
     member.clock.now_s += 1.0  # no reason to gather
     member.replica.apply()
-    assert member.kernel.commit_index == 2
+    assert member.raft.commit_index == 2
     assert member.machine.commands == []
     member.sync(ready.flush)
     member.replica.apply()
@@ -137,7 +138,7 @@ def test_a_vote_survives_a_crash() -> None:
     again.wait(VOTE_PAUSE_S)
     again.receive("c", ask_vote(7, (1, 0)))
     assert bodies(again.settle(), "vote_reply") == []
-    assert again.kernel.term == 7
+    assert again.raft.term == 7
     again.receive("c", ask_vote(8, (1, 0)))
     assert len(bodies(again.settle(), "vote_reply")) == 1
 
@@ -148,7 +149,7 @@ def test_a_vote_that_was_not_synced_was_not_given() -> None:
     member.receive("b", ask_vote(7, (1, 0)))
     assert member.replica.step().send_now == []
     member.files.crash()
-    assert Member(files=member.files).kernel.term == 0
+    assert Member(files=member.files).raft.term == 0
 
 
 def test_a_step_larger_than_a_flush_needs_several(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,14 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tallystick_node.consensus.entries import encode_commands
+from tallystick_node.consensus.limits import APPEND_BATCH_BYTES, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES, MAX_ENTRY_PROPOSALS
 from tallystick_node.consensus.proposals import Proposal, Proposals
-from tallystick_node.consensus.settings import (
-    APPEND_BATCH_BYTES,
-    MAX_COMMAND_BYTES,
-    MAX_ENTRY_BYTES,
-    MAX_ENTRY_PROPOSALS,
-    Tuning,
-)
+from tallystick_node.consensus.tuning import Tuning
 from tests.unit.consensus.helpers import Group, Member, accepted
 
 BATCH = 256
@@ -59,9 +54,9 @@ def test_an_entry_of_the_batch_size_is_what_pysyncobj_would_cut() -> None:
     member.lead()
     member.receive("b", accepted(1, 2))  # else it is probed, and sent nothing further
     member.settle()
-    member.kernel.propose(b"\x00" * BATCH)
+    member.raft.propose(b"\x00" * BATCH)
     with pytest.raises(RuntimeError, match="pickle is never used"):
-        member.kernel.step()
+        member.raft.step()
     assert Tuning().max_entry_bytes * 2 <= APPEND_BATCH_BYTES
     assert MAX_COMMAND_BYTES < MAX_ENTRY_BYTES == Tuning().max_entry_bytes
 

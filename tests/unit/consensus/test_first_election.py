@@ -52,4 +52,4 @@ def test_alone_it_leads_at_once(restarts: int) -> None:
         member.wait(SHORT_S)
         member = Member("", files=member.files)
     member.wait(SHORT_S)
-    assert member.kernel.is_leader
+    assert member.raft.is_leader

@@ -62,11 +62,11 @@ def test_a_cut_off_leader_lets_no_read_go() -> None:
     group.cut.add(old.replica.node_id)
     old.replica.begin_read()
     group.wait(0.3)
-    assert old.kernel.is_leader
+    assert old.raft.is_leader
     assert old.replica.take_read() is None
     others = [member for member in group.members.values() if member is not old]
     group.wait(2.0)
-    new = next(member for member in others if member.kernel.is_leader)
+    new = next(member for member in others if member.raft.is_leader)
     _written(group, new, b"q" * 16)
     assert old.replica.take_read() is None
 
@@ -98,15 +98,15 @@ def test_a_new_leader_waits_until_an_entry_of_its_term_is_decided() -> None:
     member.lead()
     member.replica.begin_read()
     member.settle()
-    assert not member.kernel.has_committed_in_term
+    assert not member.raft.has_committed_in_term
     assert member.replica.take_read() is None
     answer = AppendReply(next_index=member.journal.last_index + 1, success=True)
-    member.receive("b", RaftMessage(term=member.kernel.term, append_reply=answer))
+    member.receive("b", RaftMessage(term=member.raft.term, append_reply=answer))
     member.settle()
     assert member.replica.take_read() is None, "the answer is to a message from before the read"
     member.wait(0.01)
-    answer.round = member.kernel.round
-    member.receive("b", RaftMessage(term=member.kernel.term, append_reply=answer))
+    answer.round = member.raft.round
+    member.receive("b", RaftMessage(term=member.raft.term, append_reply=answer))
     member.settle()
     assert member.replica.take_read() is not None
 
@@ -115,12 +115,12 @@ def test_an_answer_of_an_older_term_confirms_nothing() -> None:
     member = Member()
     member.lead()
     answer = AppendReply(next_index=member.journal.last_index + 1, success=True)
-    member.receive("b", RaftMessage(term=member.kernel.term, append_reply=answer))
+    member.receive("b", RaftMessage(term=member.raft.term, append_reply=answer))
     member.settle()
     member.replica.begin_read()
     member.settle()
-    answer.round = member.kernel.round
-    member.receive("b", RaftMessage(term=member.kernel.term - 1, append_reply=answer))
+    answer.round = member.raft.round
+    member.receive("b", RaftMessage(term=member.raft.term - 1, append_reply=answer))
     member.settle()
     assert member.replica.take_read() is None
 

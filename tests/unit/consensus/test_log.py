@@ -29,7 +29,7 @@ def _after_resend() -> tuple[int, list[int]]:
     for message in (LONG, SHORT):
         member.receive("b", message)
         sent += member.settle()
-    return member.kernel._raft_log[-1][1], [reply.append_reply.next_index for reply in bodies(sent, "append_reply")]
+    return member.raft._raft_log[-1][1], [reply.append_reply.next_index for reply in bodies(sent, "append_reply")]
 
 
 def test_a_short_resend_erases_nothing() -> None:
@@ -46,7 +46,7 @@ def test_a_heartbeat_for_an_older_place_erases_nothing() -> None:
     member.receive("b", LONG, append(1, (2, 1), commit_index=5))
     member.settle()
     assert member.log() == [(1, 0), (2, 1), (3, 1), (4, 1), (5, 1)]
-    assert member.kernel.commit_index == 2  # all that this message has shown to match
+    assert member.raft.commit_index == 2  # all that this message has shown to match
 
 
 def test_a_conflict_replaces_the_tail() -> None:
@@ -73,7 +73,7 @@ def test_what_is_decided_stays_decided_while_the_tail_is_hidden() -> None:
     member.settle()
     member.receive("b", append(1, (1, 0), [(2, 1)], commit_index=3))
     member.settle()
-    assert member.kernel.commit_index == 3
+    assert member.raft.commit_index == 3
     member.wait(0.1)
     assert member.machine.commands == [b"2.1", b"3.1"]
 
@@ -86,7 +86,7 @@ def test_a_message_about_a_snapshot_moves_no_commit_index() -> None:
     needs = AppendEntries(commit_index=5, needs_snapshot=True)
     member.receive("b", RaftMessage(term=1, append_entries=needs))
     member.settle()
-    assert member.kernel.commit_index == 1
+    assert member.raft.commit_index == 1
 
 
 def test_the_log_never_leaves_a_gap() -> None:

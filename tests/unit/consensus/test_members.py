@@ -173,8 +173,8 @@ def test_a_learner_calls_no_election() -> None:
     group.wait(0.5)
     group.cut.update("abc")
     group.wait(5.0)
-    assert not group.members["d"].kernel.is_leader
-    assert not group.members["d"].kernel.is_candidate
+    assert not group.members["d"].raft.is_leader
+    assert not group.members["d"].raft.is_candidate
 
 
 def test_a_promoted_learner_counts() -> None:
@@ -237,10 +237,10 @@ def test_a_removed_node_disturbs_nobody() -> None:
     leader = group.elect()
     gone = next(name for name in "abcd" if name != leader.replica.node_id)
     assert isinstance(decide(group, leader, REMOVE, gone), Applied)
-    term = leader.kernel.term
+    term = leader.raft.term
     group.wait(5.0)
     assert group.leaders() == [leader.replica.node_id]
-    assert leader.kernel.term == term
+    assert leader.raft.term == term
 
 
 def test_a_leader_that_is_to_go_hands_over_first() -> None:
@@ -266,10 +266,10 @@ def test_a_node_that_knows_nothing_of_its_leader_follows_it() -> None:
     decide(group, leader, PROMOTE, "d")
     leader.replica.transfer_leadership("d")
     group.wait(0.5)
-    assert group.members["d"].kernel.is_leader
+    assert group.members["d"].raft.is_leader
     group.cut.clear()
     group.wait(1.0)
-    assert group.members[away].kernel.leader_id == "d"
+    assert group.members[away].raft.leader_id == "d"
     assert group.members[away].replica.members.voter_ids == ("a", "b", "c", "d")
 
 
@@ -278,7 +278,7 @@ def test_who_is_to_go_is_still_needed_for_a_vote() -> None:
     group = Group("ab")
     leader = group.elect()
     going = next(member for member in group.members.values() if member is not leader)
-    term, last = leader.kernel.term, leader.journal.last_index
+    term, last = leader.raft.term, leader.journal.last_index
     message = append(term, leader.log()[-1], [(last + 1, term)])
     message.append_entries.entries[0].data = encode_members_entry(b"1" * 16, voters(leader.replica.node_id))
     going.receive(leader.replica.node_id, message)

@@ -9,15 +9,14 @@ import pytest
 from pysyncobj.node import Node
 
 from tallystick.peer.v1.peer_pb2 import AppendReply, RaftMessage, VoteReply
-from tallystick_node.consensus import message_codec
-from tallystick_node.consensus.raft.raft import RaftCore
-from tallystick_node.consensus.replica import Replica
-from tallystick_node.consensus.request_handler import Addressed
-from tallystick_node.consensus.settings import Tuning
+from tallystick_node.consensus.pysyncobj_patches import UnknownMessageError, encode_message
+from tallystick_node.consensus.raft import RaftCore
+from tallystick_node.consensus.replica import AddressedMessages, Replica
+from tallystick_node.consensus.tuning import Tuning
 from tests.unit.consensus.helpers import Member, accepted, append, bodies
 
 
-class CredulousKernel(RaftCore):
+class CredulousRaft(RaftCore):
     """Without the fix."""
 
     def _is_stale_reply(self, peer_id: str, message: RaftMessage) -> bool:
@@ -25,9 +24,9 @@ class CredulousKernel(RaftCore):
 
 
 class CredulousReplica(Replica[bytes]):
-    """Runs a `CredulousKernel`."""
+    """Runs a `CredulousRaft`."""
 
-    _make_raft = CredulousKernel
+    _make_raft = CredulousRaft
 
 
 def _leads_by_one_voter(replica_class: type[Replica[bytes]]) -> bool:
@@ -40,11 +39,11 @@ def _leads_by_one_voter(replica_class: type[Replica[bytes]]) -> bool:
         grant.pre_vote_reply.asked_term = 1
         member.receive(voter, grant)
     member.settle()
-    assert member.kernel.is_candidate
+    assert member.raft.is_candidate
     for _ in range(3):
         member.receive("b", RaftMessage(term=1, vote_reply=VoteReply()))
         member.settle()
-    return member.kernel.is_leader
+    return member.raft.is_leader
 
 
 def test_a_voter_counts_once() -> None:
@@ -60,10 +59,10 @@ def _commit_index_after_stale_acknowledgement(replica_class: type[Replica[bytes]
     member = Member(replica_class=replica_class)
     member.receive("b", append(1, (1, 0), [(2, 1), (3, 1)]))
     member.lead()
-    assert (member.kernel.term, member.journal.last_index) == (2, 4)
+    assert (member.raft.term, member.journal.last_index) == (2, 4)
     member.receive("c", accepted(1, 4))
     member.settle()
-    return member.kernel.commit_index
+    return member.raft.commit_index
 
 
 def test_an_acknowledgement_of_another_term_does_not_count() -> None:
@@ -80,8 +79,8 @@ def test_a_leader_that_meets_a_newer_term_steps_down() -> None:
     member.lead()
     member.receive("b", RaftMessage(term=9, append_reply=AppendReply()))
     member.settle()
-    assert not member.kernel.is_leader
-    assert member.kernel.term == 9
+    assert not member.raft.is_leader
+    assert member.raft.term == 9
 
 
 def test_a_leader_of_an_older_term_is_told() -> None:
@@ -107,8 +106,8 @@ def test_what_we_never_send_has_no_form() -> None:
     """What carries pickles, or what pysyncobj would do on its own, cannot be put on the wire."""
     pieces = {"type": "append_entries", "term": 1, "prevLogIdx": 1, "transmission": "start", "data": b""}
     for message in (pieces, {"type": "apply_command_response"}, {"type": "timeout_now", "term": 1}):
-        with pytest.raises(message_codec.UnknownMessageError):
-            message_codec.encode(message, 1)
+        with pytest.raises(UnknownMessageError):
+            encode_message(message, 1)
 
 
 def test_a_kind_of_message_of_a_newer_node_changes_nothing() -> None:
@@ -118,7 +117,7 @@ def test_a_kind_of_message_of_a_newer_node_changes_nothing() -> None:
     assert unknown.WhichOneof("body") is None
     member.receive("b", unknown)
     assert member.settle() == []
-    assert member.kernel.term == 0
+    assert member.raft.term == 0
 
 
 def test_a_search_for_the_parting_point_does_not_try_one_by_one() -> None:
@@ -131,17 +130,17 @@ def test_a_search_for_the_parting_point_does_not_try_one_by_one() -> None:
     assert (reply.reset, reply.success, reply.next_index) == (True, False, 2)
 
 
-class BurstingKernel(RaftCore):
+class BurstingRaft(RaftCore):
     """Without the window."""
 
-    def on_entries_sent(self, node: Node, message: RaftMessage) -> None:
+    def _on_entries_sent(self, node: Node, message: RaftMessage) -> None:
         """Nothing is counted."""
 
 
 class BurstingReplica(Replica[bytes]):
-    """Runs a `BurstingKernel`."""
+    """Runs a `BurstingRaft`."""
 
-    _make_raft = BurstingKernel
+    _make_raft = BurstingRaft
 
 
 def _messages_after_refusal(replica_class: type[Replica[bytes]]) -> int:
@@ -173,12 +172,12 @@ def test_what_the_leader_has_not_synced_is_not_everyones() -> None:
     member.replica.propose(b"p" * 16, b"x")
     ready = member.replica.step()
     for peer in "bc":
-        member.kernel.receive(peer, accepted(1, 3))
-    member.kernel.step()
-    assert member.kernel.slowest_index == 2
+        member.raft.receive(peer, accepted(1, 3))
+    member.raft.step()
+    assert member.raft.slowest_index == 2
     member.sync(ready.flush)
-    member.kernel.step()
-    assert member.kernel.slowest_index == 3
+    member.raft.step()
+    assert member.raft.slowest_index == 3
 
 
 def test_what_is_on_its_way_is_not_sent_again() -> None:
@@ -195,7 +194,7 @@ def test_what_is_on_its_way_is_not_sent_again() -> None:
     assert (sent, _indexes_sent(member.wait(0.2), "b")) == ([3, 4, 5], [])
 
 
-def _indexes_sent(messages: Addressed, to: str) -> list[int]:
+def _indexes_sent(messages: AddressedMessages, to: str) -> list[int]:
     return [entry.index for peer, message in messages if peer == to for entry in message.append_entries.entries]
 
 
@@ -257,7 +256,7 @@ def test_a_leader_whose_journal_begins_earlier_is_understood() -> None:
 
 
 def test_an_answer_does_not_point_below_what_the_leader_may_have_let_go_of() -> None:
-    """Taken out by `RaftCore._handle` taking `slowest_index` after the answer."""
+    """Taken out by `RaftCore._handle_in_pysyncobj` taking `slowest_index` after the answer."""
     member = Member()
     member.receive("b", append(1, (1, 0), [(index, 1) for index in range(2, 50)]))
     member.settle()
@@ -274,4 +273,4 @@ def test_an_answer_beyond_the_leaders_log_does_not_stop_it() -> None:
         refusal = AppendReply(next_index=next_index, reset=True, success=False)
         member.receive("b", RaftMessage(term=1, append_reply=refusal))
         assert any(peer == "b" for peer, _ in member.settle())
-    assert member.kernel.is_leader
+    assert member.raft.is_leader

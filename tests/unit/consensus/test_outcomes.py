@@ -12,8 +12,9 @@ import pytest
 
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import AppendReply, Forward, ForwardedProposal, ForwardRefused, RaftMessage
+from tallystick_node.consensus.limits import MAX_COMMAND_BYTES, MAX_PENDING_PROPOSALS
 from tallystick_node.consensus.proposals import Applied, Proposal, Proposals, Refused, Undecided
-from tallystick_node.consensus.settings import MAX_COMMAND_BYTES, MAX_PENDING_PROPOSALS, Tuning
+from tallystick_node.consensus.tuning import Tuning
 from tests.unit.consensus.helpers import Group, Member, append, bodies
 
 P, Q = b"p" * 16, b"q" * 16
@@ -21,7 +22,7 @@ UNDECIDED = Undecided.UNDECIDED
 
 
 def _step_down(member: Member) -> None:
-    member.receive("b", RaftMessage(term=member.kernel.term + 1, append_reply=AppendReply()))
+    member.receive("b", RaftMessage(term=member.raft.term + 1, append_reply=AppendReply()))
     member.settle()
 
 
@@ -41,8 +42,8 @@ def test_a_leader_that_falls_back_in_its_own_term_leaves_it_open_too() -> None:
     member.replica.propose(P, b"x")
     member.settle()
     member.wait(2.0)
-    assert not member.kernel.is_leader
-    assert member.kernel.term == 1
+    assert not member.raft.is_leader
+    assert member.raft.term == 1
     assert member.verdicts() == {P: UNDECIDED}
 
 
@@ -54,7 +55,7 @@ def test_a_proposal_of_the_very_step_that_ends_the_leadership_is_kept() -> None:
     member.replica.propose(P, b"x")
     member.clock.now_s += 2.0  # pysyncobj falls back before it takes commands
     member.cycle()
-    assert not member.kernel.is_leader
+    assert not member.raft.is_leader
     assert member.journal.last_index == last_index
     assert member.verdicts() == {}
     member.receive("b", append(5, (1, 0), [(2, 5)]))

@@ -9,8 +9,9 @@ import pytest
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage, TimeoutNow, VoteReply
 from tallystick_node.config.settings import ELECTION_TIMEOUT_MIN_S
 from tallystick_node.consensus import members
-from tallystick_node.consensus.read_lease import LEASE_VERSION
-from tallystick_node.consensus.settings import READ_LEASE_S, VOTE_PAUSE_S, Tuning
+from tallystick_node.consensus.limits import READ_LEASE_S, VOTE_PAUSE_S
+from tallystick_node.consensus.tuning import Tuning
+from tallystick_node.versions import Since
 from tests.unit.consensus.helpers import TUNING, Group, Member, accepted, append, ask_vote, bodies
 
 FASTEST = Tuning(heartbeat_s=0.01, election_min_s=0.05, election_max_s=0.1)
@@ -18,13 +19,13 @@ FASTEST = Tuning(heartbeat_s=0.01, election_min_s=0.05, election_max_s=0.1)
 
 def _answer(leader: Member, *peers: str, round_number: int | None = None) -> None:
     for peer in peers:
-        message = accepted(leader.kernel.term, leader.journal.last_index)
-        message.append_reply.round = leader.kernel.round if round_number is None else round_number
+        message = accepted(leader.raft.term, leader.journal.last_index)
+        message.append_reply.round = leader.raft.round if round_number is None else round_number
         leader.receive(peer, message)
     leader.settle()
 
 
-def _leader(peers: str = "bc", version: int = LEASE_VERSION) -> Member:
+def _leader(peers: str = "bc", version: int = Since.READ_LEASE) -> Member:
     leader = Member(peers, peer_versions=lambda: dict.fromkeys(peers, version))
     leader.lead(peers[:-1])
     _answer(leader, *peers)
@@ -47,7 +48,7 @@ def test_a_lease_needs_a_majority_that_answered_after_the_request() -> None:
     leader = _leader("bcde")
     assert not leader.replica.may_read_alone
     _request(leader, "b")
-    _answer(leader, "c", "d", round_number=leader.kernel.round - 1)
+    _answer(leader, "c", "d", round_number=leader.raft.round - 1)
     assert not leader.replica.may_read_alone
     _answer(leader, "c")
     assert leader.replica.may_read_alone
@@ -86,7 +87,7 @@ def test_a_lease_is_renewed_after_half_of_its_time_and_holds_meanwhile() -> None
 
 
 def test_an_older_version_or_a_follower_has_no_lease() -> None:
-    for member in (_leader(version=LEASE_VERSION - 1), Member()):
+    for member in (_leader(version=Since.READ_LEASE - 1), Member()):
         assert not member.replica.request_lease()
         assert not member.replica.may_read_alone
 
@@ -100,8 +101,8 @@ def test_a_new_leader_has_no_lease_before_an_entry_of_its_term_is_committed() ->
     leader.lead()
     assert leader.replica.request_lease()
     leader.settle()
-    behind = accepted(leader.kernel.term, leader.journal.last_index - 1)
-    behind.append_reply.round = leader.kernel.round
+    behind = accepted(leader.raft.term, leader.journal.last_index - 1)
+    behind.append_reply.round = leader.raft.round
     leader.receive("b", behind)
     leader.settle()
     assert not leader.replica.may_read_alone
@@ -114,7 +115,7 @@ def test_a_new_leader_has_no_lease_before_an_entry_of_its_term_is_committed() ->
 def test_a_lease_ends_when_its_leader_steps_down() -> None:
     leader = _leader()
     _request(leader, "b")
-    leader.kernel.step_down()
+    leader.raft.step_down()
     assert not leader.replica.may_read_alone
 
 
@@ -147,7 +148,7 @@ def test_a_lease_ends_when_the_members_change() -> None:
 
 
 def test_a_leader_has_a_lease_again_in_a_term_after_its_transfer() -> None:
-    group = Group(versions=dict.fromkeys("abc", LEASE_VERSION))
+    group = Group(versions=dict.fromkeys("abc", Since.READ_LEASE))
     first = group.elect()
     first.replica.transfer_leadership()
     group.wait(0.01)
@@ -190,7 +191,7 @@ def test_a_follower_that_answered_its_leader_again_uses_no_late_pre_vote() -> No
     grant.pre_vote_reply.asked_term = 2
     member.receive("c", grant)
     assert not bodies(member.settle() + member.wait(VOTE_PAUSE_S), "vote_request")
-    assert member.kernel.term == 1
+    assert member.raft.term == 1
 
 
 def test_a_lease_does_not_continue_in_the_next_term_of_its_leader() -> None:
@@ -200,5 +201,5 @@ def test_a_lease_does_not_continue_in_the_next_term_of_its_leader() -> None:
     leader.settle()
     leader.receive("b", RaftMessage(term=3, vote_reply=VoteReply()))
     leader.settle()
-    assert leader.kernel.is_leader
+    assert leader.raft.is_leader
     assert not leader.replica.may_read_alone

@@ -35,7 +35,7 @@ def _group_with_a_laggard() -> tuple[Group, Member, Member]:
 def test_a_laggard_wants_what_the_leader_no_longer_has() -> None:
     _, leader, laggard = _group_with_a_laggard()
     assert laggard.replica.wanted_index == leader.journal.base_index
-    assert laggard.kernel.commit_index < leader.journal.base_index, "nothing is decided by hearing of a snapshot"
+    assert laggard.raft.commit_index < leader.journal.base_index, "nothing is decided by hearing of a snapshot"
 
 
 def test_it_goes_on_behind_the_copy() -> None:
@@ -61,7 +61,7 @@ def test_a_laggard_is_heard_while_it_waits() -> None:
     third = next(name for name in "abc" if group.members[name] not in (leader, laggard))
     group.cut.add(third)
     group.wait(5.0)
-    assert leader.kernel.is_leader
+    assert leader.raft.is_leader
     assert group.leaders() == [leader.replica.node_id]
 
 
@@ -106,7 +106,7 @@ def test_a_state_that_was_put_aside_is_wanted_again() -> None:
     group.wait(0.1)
     again = Member(follower.peers, name=follower.replica.node_id, files=follower.files, segment_bytes=256, tuning=SHORT)
     assert again.replica.wanted_index == again.journal.base_index > 0
-    again.receive(leader.replica.node_id, append(leader.kernel.term, leader.log()[-1], commit_index=1 << 30))
+    again.receive(leader.replica.node_id, append(leader.raft.term, leader.log()[-1], commit_index=1 << 30))
     again.settle()
     assert again.machine.entries == []
     kept = again.journal.last_index
@@ -114,7 +114,7 @@ def test_a_state_that_was_put_aside_is_wanted_again() -> None:
     again.replica.restart()
     assert again.replica.wanted_index == 0
     assert again.journal.last_index == kept, "what it acknowledged is still there"
-    assert again.kernel.commit_index >= leader.machine.applied_index
+    assert again.raft.commit_index >= leader.machine.applied_index
 
 
 def test_who_has_lost_its_state_never_leads() -> None:
@@ -127,12 +127,12 @@ def test_who_has_lost_its_state_never_leads() -> None:
     again = Member(follower.peers, name=follower.replica.node_id, files=follower.files, segment_bytes=256, tuning=SHORT)
     assert again.replica.is_behind
     again.settle()
-    term = again.kernel.term
+    term = again.raft.term
     for _ in range(100):
         sent = again.wait(0.1)
         assert bodies(sent, "pre_vote_request") == bodies(sent, "vote_request") == []
-    assert again.kernel.term == term
-    again.receive(leader.replica.node_id, append(leader.kernel.term, leader.log()[-1], commit_index=1 << 30))
+    assert again.raft.term == term
+    again.receive(leader.replica.node_id, append(leader.raft.term, leader.log()[-1], commit_index=1 << 30))
     again.settle()
     assert again.replica.next_deadline_s > again.clock.now_s + 1.0, "there is nothing to do but to wait for the copy"
 
@@ -147,8 +147,8 @@ def test_a_copy_of_a_newer_term_brings_the_term() -> None:
     member.sync(member.journal.take_flush())
     member.machine.entries = [CommittedEntry(9, 5, ())]
     member.replica.restart()
-    assert member.kernel.term == 5
-    assert member.kernel.leader_id is None
+    assert member.raft.term == 5
+    assert member.raft.leader_id is None
     member.receive("b", append(3, (8, 3), [(9, 3), (10, 3)]))
     (answer,) = bodies(member.settle(), "append_reply")
     assert (answer.term, answer.append_reply.success) == (5, False)
@@ -160,7 +160,7 @@ def test_who_takes_a_copy_does_not_lead() -> None:
     member = Member()
     member.lead()
     member.replica.restart()
-    assert not member.kernel.is_leader
+    assert not member.raft.is_leader
     member.settle()
     assert member.replica.next_deadline_s > member.clock.now_s
 

@@ -47,7 +47,7 @@ def _alone(machine: RecordingMachine) -> Member:
     member = Member("", machine=machine)
     member.settle()
     member.wait(2.0)
-    assert member.kernel.is_leader
+    assert member.raft.is_leader
     return member
 
 
@@ -69,7 +69,7 @@ async def test_what_the_machine_raises_stops_the_node(tmp_path: Path) -> None:
     runner = Runner(replica, journal, clock)
     running = asyncio.create_task(runner.run(_NoTransport()))
     async with asyncio.timeout(10.0):
-        while not replica.kernel.is_leader:
+        while not replica.raft.is_leader:
             await asyncio.wait([running], timeout=0.01)
         with pytest.raises(Undecided, match="stopped before the outcome was known"):
             await runner.propose(b"bad", 10.0)
@@ -88,7 +88,7 @@ async def test_a_node_whose_disk_is_full_can_be_stopped() -> None:
     runner = Runner(replica, journal, clock)
     running = asyncio.create_task(runner.run(_NoTransport()))
     async with asyncio.timeout(10.0):
-        while not (replica.kernel.is_leader and replica.kernel.has_committed_in_term):  # its first entry is on disk
+        while not (replica.raft.is_leader and replica.raft.has_committed_in_term):  # its first entry is on disk
             await asyncio.wait([running], timeout=0.01)
         files.room_bytes = 0
         proposing = asyncio.create_task(runner.propose(b"x", 30.0))

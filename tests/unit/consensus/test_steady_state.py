@@ -1,4 +1,4 @@
-"""The fast path (`raft/steady_state.py`) behaves exactly like pysyncobj.
+"""The fast path of `RaftCore` behaves exactly like pysyncobj.
 
 Messages, their times and all outcomes are the same with and without it, under any faults. Removing any condition or
 assignment of that file fails these tests.
@@ -15,7 +15,7 @@ import pytest
 
 from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, RaftMessage, TimeoutNow
 from tallystick_node.consensus import send_window
-from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.sim import loop
 from tests.seeds.seed import Plan, SeedPassed, run_seed
@@ -28,9 +28,9 @@ def steady_steps(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     steps: Counter[str] = Counter()
     step = RaftCore._step_in_steady_state
 
-    def counting(kernel: RaftCore, entry: bytes | None) -> bool:
-        is_steady = step(kernel, entry)
-        steps["leader" if kernel.is_leader else "follower"] += is_steady
+    def counting(raft: RaftCore, entry: bytes | None) -> bool:
+        is_steady = step(raft, entry)
+        steps["leader" if raft.is_leader else "follower"] += is_steady
         return is_steady
 
     monkeypatch.setattr(RaftCore, "_step_in_steady_state", counting)
@@ -88,10 +88,10 @@ REFUSED = RaftMessage(term=3, append_reply=AppendReply(next_index=4, reset=True)
 
 
 def _state(member: Member, sent: object) -> tuple[object, ...]:
-    kernel = member.kernel
-    role = (kernel.term, kernel.leader_id, kernel.is_leader, kernel.is_candidate, kernel.wanted_index)
-    probed = {peer.id for peer, window in kernel._windows.items() if window.probing}
-    return (*role, kernel.commit_index, kernel.match_indexes, probed, member.log(), str(sent))
+    raft = member.raft
+    role = (raft.term, raft.leader_id, raft.is_leader, raft.is_candidate, raft.wanted_index)
+    probed = {peer.id for peer, window in raft._windows.items() if window.probing}
+    return (*role, raft.commit_index, raft.match_indexes, probed, member.log(), str(sent))
 
 
 def _as_follower(letters: Letters, *, steady_state: bool) -> tuple[object, ...]:
@@ -136,7 +136,7 @@ def _as_leader(letters: Letters, *, steady_state: bool) -> tuple[object, ...]:
     member.settle()
     member.replica.propose(b"p" * 16, b"x")
     member.settle()
-    assert (member.kernel.commit_index, member.journal.last_index) == (3, 4)
+    assert (member.raft.commit_index, member.journal.last_index) == (3, 4)
     sent = []
     for peer, message in letters:
         member.receive(peer, message)
@@ -174,9 +174,9 @@ def _unanswered(*, steady_state: bool) -> str:
         member.replica.propose(number.to_bytes(16, "big"), b"x" * 100)
         sent.append(member.wait(0.02))
     assert member.journal.last_index == 12
-    assert member.kernel.is_leader
+    assert member.raft.is_leader
     member.wait(TUNING.election_max_s)
-    assert not member.kernel.is_leader
+    assert not member.raft.is_leader
     return str(sent)
 
 
@@ -189,17 +189,17 @@ def test_a_leader_sends_no_more_than_the_window_and_steps_down_unanswered(monkey
 
 
 def test_a_leader_commits_nothing_of_an_earlier_term_alone() -> None:
-    """Raft, 5.4.2. Taken out by `has_committed_in_term` in `SteadyState._are_all_up_to_date`."""
+    """Raft, 5.4.2. Taken out by `has_committed_in_term` in `RaftCore._are_all_up_to_date`."""
     member = Member()
     member.receive("b", append(2, (1, 0), [(2, 2)]))
     member.lead()
     for peer in "bc":
         member.receive(peer, accepted(3, 2))
     member.settle()
-    assert member.kernel.commit_index == 1
+    assert member.raft.commit_index == 1
     member.receive("b", accepted(3, 3))
     member.settle()
-    assert member.kernel.commit_index == 3
+    assert member.raft.commit_index == 3
 
 
 def test_a_leader_commits_nothing_that_is_not_on_its_own_disk() -> None:
@@ -211,9 +211,9 @@ def test_a_leader_commits_nothing_that_is_not_on_its_own_disk() -> None:
     member.settle()
     member.replica.propose(b"p" * 16, b"x")
     flush = member.replica.step().flush
-    member.kernel.receive("b", accepted(1, 3))
-    member.kernel.step()
-    assert member.kernel.commit_index == 2
+    member.raft.receive("b", accepted(1, 3))
+    member.raft.step()
+    assert member.raft.commit_index == 2
     member.sync(flush)
-    member.kernel.step()
-    assert member.kernel.commit_index == 3
+    member.raft.step()
+    assert member.raft.commit_index == 3

@@ -8,12 +8,12 @@ import pytest
 
 from tallystick.peer.v1.peer_pb2 import RaftMessage
 from tallystick_node.consensus import send_window
-from tallystick_node.consensus.raft.raft import RaftCore
+from tallystick_node.consensus.raft import RaftCore
 from tallystick_node.consensus.replica import Replica
 from tests.unit.consensus.helpers import TUNING, Clock, Group, Member, accepted, append, ask_vote, bodies
 
 
-class EagerKernel(RaftCore):
+class EagerRaft(RaftCore):
     """Without pre-vote: it asks for real votes at once."""
 
     def _election_is_due(self) -> bool:
@@ -24,12 +24,12 @@ class EagerKernel(RaftCore):
 
 
 class EagerReplica(Replica[bytes]):
-    """Runs an `EagerKernel`."""
+    """Runs an `EagerRaft`."""
 
-    _make_raft = EagerKernel
+    _make_raft = EagerRaft
 
 
-class ObligingKernel(RaftCore):
+class ObligingRaft(RaftCore):
     """Without the vote filter: it listens to any candidate."""
 
     def _ignores_vote_request(self, message: RaftMessage) -> bool:
@@ -37,9 +37,9 @@ class ObligingKernel(RaftCore):
 
 
 class ObligingReplica(Replica[bytes]):
-    """Runs an `ObligingKernel`."""
+    """Runs an `ObligingRaft`."""
 
-    _make_raft = ObligingKernel
+    _make_raft = ObligingRaft
 
 
 def test_a_commit_does_not_wait_for_a_heartbeat() -> None:
@@ -70,13 +70,13 @@ def _after_a_cut(replica_class: type[Replica[bytes]]) -> tuple[bool, bool, bool]
     group = Group(replica_class=replica_class)
     leader = group.elect()
     lonely = next(name for name, member in group.members.items() if member is not leader)
-    term = leader.kernel.term
+    term = leader.raft.term
     group.cut = {lonely}
     group.wait(5.0)
-    raised = group.members[lonely].kernel.term > term
+    raised = group.members[lonely].raft.term > term
     group.cut = set()
     group.wait(3.0)
-    return raised, leader.kernel.is_leader, leader.kernel.term == term
+    return raised, leader.raft.is_leader, leader.raft.term == term
 
 
 def test_who_was_cut_off_raises_no_term_and_deposes_nobody() -> None:
@@ -112,8 +112,8 @@ def test_a_leader_gives_no_vote_and_takes_no_term_from_who_asks() -> None:
     member.lead()
     member.receive("c", ask_vote(50, (100, 49)))
     assert bodies(member.settle(), "vote_reply") == []
-    assert member.kernel.is_leader
-    assert member.kernel.term == 1
+    assert member.raft.is_leader
+    assert member.raft.term == 1
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
@@ -124,7 +124,7 @@ def test_a_leader_without_a_majority_steps_down_in_time(names: str) -> None:
     name = group.leaders()[0]
     group.cut = {name}
     group.wait(TUNING.election_max_s + TUNING.heartbeat_s)
-    assert not leader.kernel.is_leader
+    assert not leader.raft.is_leader
     others = [other for other in names if other != name]
     group.wait(3 * TUNING.election_max_s)
     assert len(group.leaders()) == (1 if len(others) > len(names) / 2 else 0)
@@ -152,7 +152,7 @@ def test_a_deadline_between_two_looks_at_the_clock_begins_no_election() -> None:
         clock.leap_s = 0.0
         assert bodies(sent, "vote_request") == []
         member.settle()
-    assert member.kernel.term == 0
+    assert member.raft.term == 0
 
 
 def test_without_hiding_the_deadline_an_election_begins_unasked() -> None:
@@ -176,7 +176,7 @@ def test_a_grant_that_cannot_be_used_is_void() -> None:
     for peer in "bc":
         member.replica.peer_connected(peer)
     assert bodies(member.settle(), "vote_request") == []
-    assert member.kernel.term == 0
+    assert member.raft.term == 0
 
 
 def test_a_step_that_lasts_long_leaves_no_command_behind() -> None:
@@ -195,9 +195,9 @@ def test_a_step_that_lasts_long_leaves_no_command_behind() -> None:
 
     slow = Slow()
     slow.now_s = group.clock.now_s
-    member.kernel._clock = slow
+    member.raft._clock = slow
     member.cycle()
-    member.kernel._clock = group.clock
+    member.raft._clock = group.clock
     group.clock.now_s = slow.now_s
     assert member.replica.give_up(b"q" * 16, only_queued=True)
     group.wait(1.0)
@@ -261,13 +261,13 @@ def _end_process(group: Group, name: str) -> None:
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 def test_a_leader_whose_process_ended_is_replaced_before_the_election_timeout(names: str) -> None:
-    """Taken out by `Elections._lost_leader_deadline_s` or `Elections._leader_is_alive`."""
+    """Taken out by `RaftCore._lost_leader_deadline_s` or `RaftCore._leader_is_alive`."""
     group = Group(names)
     leader = group.elect()
     _end_process(group, next(name for name, member in group.members.items() if member is leader))
     group.wait(4 * TUNING.heartbeat_s)
-    (successor,) = (member for member in group.members.values() if member.kernel.is_leader and member is not leader)
-    assert successor.kernel.term == leader.kernel.term + 1
+    (successor,) = (member for member in group.members.values() if member.raft.is_leader and member is not leader)
+    assert successor.raft.term == leader.raft.term + 1
 
 
 def test_a_broken_link_deposes_no_leader_that_is_heard() -> None:
@@ -290,7 +290,7 @@ def test_one_follower_without_its_link_is_given_no_vote() -> None:
     lonely.receive = lambda peer, *messages: None if peer == name else type(lonely).receive(lonely, peer, *messages)
     group.wait(2.0)
     assert group.leaders() == [name]
-    assert lonely.kernel.term == leader.kernel.term
+    assert lonely.raft.term == leader.raft.term
 
 
 def test_an_older_node_that_withholds_its_vote_delays_no_election() -> None:
@@ -302,13 +302,13 @@ def test_an_older_node_that_withholds_its_vote_delays_no_election() -> None:
     group.cut = {name}
     newer.replica.peer_disconnected(name)
     group.wait(TUNING.election_max_s + 0.1)
-    assert older.kernel.is_leader or newer.kernel.is_leader
+    assert older.raft.is_leader or newer.raft.is_leader
 
 
 def test_a_single_voter_leads_at_once_and_has_no_heartbeats_to_wake_up_for() -> None:
     member = Member("")
     member.settle()
-    assert member.kernel.is_leader
+    assert member.raft.is_leader
     assert member.replica.next_deadline_s == math.inf
     member.replica.propose(b"%016d" % 1, b"x")
     assert member.replica.has_work

@@ -11,7 +11,7 @@ from tallystick_node.consensus.members import Member as ClusterMember
 from tallystick_node.consensus.proposals import Applied
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
-from tallystick_node.consensus.version_upgrade import Known, raised_members
+from tallystick_node.consensus.version_upgrade import VersionView, raised_members
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.versions import NEWEST_VERSION
 from tests.unit.consensus.helpers import FOLDER, TUNING, Group, Member, RecordingMachine, accepted, voters
@@ -160,7 +160,7 @@ def test_the_transport_hears_of_a_version_when_it_is_logged_and_when_it_is_appli
     runner._report_members()
     member.lead()
     runner._report_members()
-    member.receive("b", accepted(member.kernel.term, member.journal.last_index))
+    member.receive("b", accepted(member.raft.term, member.journal.last_index))
     member.settle()
     for _ in range(2):
         runner._report_members()
@@ -173,7 +173,7 @@ def test_members_change_beside_it() -> None:
     leader.lead()
     assert leader.replica.members.version == NEWEST_VERSION
     assert leader.replica.version == OLD
-    assert leader.kernel.members_index == 0
+    assert leader.raft.members_index == 0
     group = Group("abc", versions=dict.fromkeys("abc", NEWEST_VERSION))
     leader = group.elect()
     assert isinstance(decide(group, leader, ADD, "d"), Applied)
@@ -206,11 +206,11 @@ def test_addresses_in_the_settings_count_until_members_change() -> None:
         assert restarted(member, is_applied=is_applied) == member.replica.members
 
 
-def known(**changed: object) -> Known:
+def known(**changed: object) -> VersionView:
     """Three members, all of which read the newest version."""
     linked = dict.fromkeys("bc", NEWEST_VERSION)
-    values = {"members": voters("abc"), "linked": linked, "informed": frozenset("bc"), "is_settled": True}
-    return Known(**{**values, "is_unused": False, **changed})
+    values = {"members": voters("abc"), "peer_versions": linked, "informed": frozenset("bc"), "is_settled": True}
+    return VersionView(**{**values, "is_unused": False, **changed})
 
 
 @pytest.mark.parametrize(
@@ -219,13 +219,13 @@ def known(**changed: object) -> Known:
         ({}, (NEWEST_VERSION, FIRST_GROUP)),
         ({"members": voters("abc").numbered(OLD, 9)}, (NEWEST_VERSION, 9)),
         ({"members": voters("abc").numbered(NEWEST_VERSION, 9)}, None),
-        ({"linked": {"b": NEWEST_VERSION}}, None),
-        ({"linked": {"b": NEWEST_VERSION, "c": OLD}}, None),
-        ({"linked": {"b": NEWEST_VERSION, "c": NEWEST_VERSION + 1}}, (NEWEST_VERSION, FIRST_GROUP)),
+        ({"peer_versions": {"b": NEWEST_VERSION}}, None),
+        ({"peer_versions": {"b": NEWEST_VERSION, "c": OLD}}, None),
+        ({"peer_versions": {"b": NEWEST_VERSION, "c": NEWEST_VERSION + 1}}, (NEWEST_VERSION, FIRST_GROUP)),
         ({"informed": frozenset("b")}, None),
         ({"is_settled": False}, None),
-        ({"is_unused": True, "linked": {}, "is_settled": False}, (NEWEST_VERSION, FIRST_GROUP)),
-        ({"is_unused": True, "linked": {"c": OLD}}, None),
+        ({"is_unused": True, "peer_versions": {}, "is_settled": False}, (NEWEST_VERSION, FIRST_GROUP)),
+        ({"is_unused": True, "peer_versions": {"c": OLD}}, None),
     ],
 )
 def test_when_the_version_rises(changed: dict[str, object], expected: tuple[int, int] | None) -> None:

@@ -14,7 +14,7 @@ def _granted(term: int) -> RaftMessage:
 
 
 def _wait_for_deadline(member: Member) -> None:
-    member.wait(member.kernel.next_deadline_s - member.clock.now_s + 0.01)
+    member.wait(member.raft.next_deadline_s - member.clock.now_s + 0.01)
 
 
 def _following(term: int = 1, peers: str = "bc") -> Member:
@@ -22,7 +22,7 @@ def _following(term: int = 1, peers: str = "bc") -> Member:
     member = Member(peers)
     member.receive("b", append(term, (1, 0), [(2, term)]))
     member.settle()
-    assert member.kernel.leader_id == "b"
+    assert member.raft.leader_id == "b"
     return member
 
 
@@ -34,14 +34,14 @@ def test_a_vote_counts_once_also_after_the_candidate_has_asked_again() -> None:
     member.receive("b", _granted(0))
     member.receive("c", _granted(0))
     member.settle()
-    vote = RaftMessage(term=member.kernel.term, vote_reply=VoteReply())
+    vote = RaftMessage(term=member.raft.term, vote_reply=VoteReply())
     member.receive("b", vote)
     member.settle()
     _wait_for_deadline(member)
-    assert member.kernel.is_candidate
+    assert member.raft.is_candidate
     member.receive("b", vote)
     member.settle()
-    assert not member.kernel.is_leader
+    assert not member.raft.is_leader
 
 
 def test_a_vote_counts_once_also_after_the_next_grant() -> None:
@@ -59,8 +59,8 @@ def test_a_vote_counts_once_also_after_the_next_grant() -> None:
     member.receive("c", _granted(1))
     member.receive("b", vote)
     member.settle()
-    assert not member.kernel.is_leader
-    assert member.kernel.term == 2
+    assert not member.raft.is_leader
+    assert member.raft.term == 2
 
 
 def test_a_grant_is_void_in_a_newer_term() -> None:
@@ -73,7 +73,7 @@ def test_a_grant_is_void_in_a_newer_term() -> None:
     member.receive("c", RaftMessage(term=1, append_reply=AppendReply()))
     sent = member.settle()
     assert bodies(sent, "vote_request") == []
-    assert member.kernel.term == 1
+    assert member.raft.term == 1
     assert member.replica.next_deadline_s > member.clock.now_s
 
 
@@ -83,7 +83,7 @@ def test_a_grant_is_void_when_a_newer_candidate_gets_no_vote() -> None:
     member.receive("b", _granted(1))
     member.receive("c", ask_vote(2, (1, 0)))
     assert bodies(member.settle(), "vote_request") == []
-    assert member.kernel.term == 2
+    assert member.raft.term == 2
 
 
 def test_who_was_asked_to_take_over_and_could_not_hears_its_leader_again() -> None:
@@ -98,7 +98,7 @@ def test_who_was_asked_to_take_over_and_could_not_hears_its_leader_again() -> No
     for _ in range(50):
         member.receive("b", append(1, (2, 1)))
         assert bodies(member.wait(TUNING.heartbeat_s), "pre_vote_request") == []
-        assert member.kernel.leader_id == "b"
+        assert member.raft.leader_id == "b"
 
 
 def test_who_voted_for_another_while_it_was_to_take_over_hears_the_next_leader() -> None:
@@ -112,7 +112,7 @@ def test_who_voted_for_another_while_it_was_to_take_over_hears_the_next_leader()
     for _ in range(50):
         member.receive("c", append(2, (2, 1)))
         assert bodies(member.wait(TUNING.heartbeat_s), "pre_vote_request") == []
-        assert member.kernel.leader_id == "c"
+        assert member.raft.leader_id == "c"
 
 
 def test_who_is_removed_before_it_takes_over_calls_no_election() -> None:
@@ -123,7 +123,7 @@ def test_who_is_removed_before_it_takes_over_calls_no_election() -> None:
     removal.append_entries.entries.append(entry)
     member.receive("b", RaftMessage(term=1, timeout_now=TimeoutNow()), removal)
     assert bodies(member.settle(), "vote_request") == []
-    assert member.kernel.term == 1
+    assert member.raft.term == 1
 
 
 def test_who_may_not_lead_has_no_deadline() -> None:

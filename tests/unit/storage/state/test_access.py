@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from tallystick_node.consensus.settings import MAX_COMMAND_BYTES
+from tallystick_node.consensus.limits import MAX_COMMAND_BYTES
 from tallystick_node.core import limits
 from tallystick_node.core.access import Checked, OlderRules, SetAccess
 from tallystick_node.encoding.commands import access_field, batch_commands, decode_commands, encode_command

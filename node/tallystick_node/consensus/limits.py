@@ -1,12 +1,8 @@
-"""Timing and limits of consensus."""
+"""Fixed times and limits of consensus. `tuning.py` has those that can be set."""
 
 from __future__ import annotations
 
-import os
-from dataclasses import dataclass, field
 from typing import Final
-
-from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
 
 MAX_COMMAND_BYTES: Final = 2 * 1024 * 1024 + 16
 """One command, encoded, with the position of the access rules. Larger ones are refused."""
@@ -84,29 +80,3 @@ JOURNAL_TAIL_ENTRIES: Final = 1000
 JOURNAL_KEPT_BYTES: Final = 256 * 1024 * 1024
 """Size of the journal up to which entries for slow members are kept. Beyond it, a member that needs older entries gets
 a copy of the state."""
-
-
-@dataclass(frozen=True, slots=True)
-class Tuning:
-    """Timing of elections and heartbeats, and sizes of messages and of the journal.
-
-    A follower waits between `election_min_s` and `election_max_s` after the last message of a leader before it starts
-    an election. A node that received one within `election_min_s` gives no vote. A leader steps down if no majority has
-    answered for `election_max_s`. An entry has at most half of `append_batch_bytes`, see `APPEND_BATCH_BYTES`.
-    `RAFT_STEADY_STATE=off` in the environment turns `steady_state` off: then pysyncobj does everything, which is
-    slower, for comparison.
-    """
-
-    heartbeat_s: float = 0.1
-    election_min_s: float = 0.5
-    election_max_s: float = 1.0
-    append_batch_bytes: int = APPEND_BATCH_BYTES
-    journal_tail_entries: int = JOURNAL_TAIL_ENTRIES
-    journal_kept_bytes: int = JOURNAL_KEPT_BYTES
-    clock_jump_wait_s: float = JUMP_WAIT_S
-    steady_state: bool = field(default_factory=lambda: os.environ.get("RAFT_STEADY_STATE") != "off")
-
-    @property
-    def max_entry_bytes(self) -> int:
-        """Largest size up to which commands are combined in an entry."""
-        return self.append_batch_bytes // 2

@@ -1,0 +1,917 @@
+"""Raft for one member: pysyncobj, with the rules that it lacks or gets wrong.
+
+docs/architecture.md lists the faults of pysyncobj by number. `pysyncobj_patches.py` has the base class, which takes
+away pysyncobj's I/O. A vote is on disk before it is sent: `Replica._sort_messages` holds the message until the journal
+is synced.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from pysyncobj.node import Node
+
+from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, LogEntry, RaftMessage, TimeoutNow
+from tallystick_node.consensus.limits import COMMIT_NOTICE_S, LOST_LEADER_BEATS, STEP_DOWN_ELECTIONS, VOTE_PAUSE_S
+from tallystick_node.consensus.linearizable_reads import Read, ReadRounds
+from tallystick_node.consensus.log import RaftLog
+from tallystick_node.consensus.members import Members
+from tallystick_node.consensus.pysyncobj_patches import (
+    FOLLOWER,
+    LEADER,
+    Message,
+    PatchedSyncObj,
+    Peer,
+    decode_message,
+    encode_message,
+)
+from tallystick_node.consensus.send_window import SendWindow
+from tallystick_node.consensus.tuning import Tuning
+
+_ELECTION_GRANTED_S: Final = 0.0
+"""Election deadline after a won pre-vote. No clock shows this time. Any vote, leader or newer term replaces it."""
+
+
+class RaftCore(PatchedSyncObj):
+    """Raft of one member: elections, the leader's log and the commit index.
+
+    Call `step` often, and `receive` for each message. Then take the messages with `pop_messages`, and the entries in
+    `committed` that are synced here. Use it on one thread only.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        raft_log: RaftLog,
+        durable_index: Callable[[], int],
+        *,
+        tuning: Tuning,
+        clock: Callable[[], float],
+        rng: random.Random,
+    ) -> None:
+        self._tuning = tuning
+        self._node_id = node_id
+        self._members = raft_log.members
+        self._peers: dict[str, Peer] = {}
+        """All peers that were ever named, members or not."""
+        self._votes = _VoteCount()
+        self._rounds = ReadRounds()
+        self._rounds_term = 0
+        self._windows: dict[Node, SendWindow] = {}
+        self._blocked_peers: set[Node] = set()
+        self._slowest_index = raft_log.first_index
+        self._durable_index = durable_index
+        self._entry: bytes | None = None
+        """Proposed entry for the next step."""
+        self._outbox: list[tuple[str, RaftMessage]] = []
+        self._last_leader_contact_s = clock() - tuning.election_max_s
+        self._restarted_s = clock() if raft_log.getCurrentTerm() else -math.inf
+        """Time of the start, if an earlier process may have answered a leader."""
+        self._transferred_term = 0
+        """Newest term in which this member led, and asked another to take over."""
+        self.yields_to_others = False
+        """Let all other members stand for election first, since this one could not take writes."""
+        self.is_behind = False
+        """The state of this member is lost, and with it the members. It does not stand for election."""
+        self.lost_index = 0
+        """Index of a committed entry that the others lost and replaced, or 0. Such a member no longer takes part."""
+        self.awaited_index = 0
+        """Followers wait for entries up to here, and are notified at once when these are committed."""
+        self.reads: list[Read] = []
+        """Confirmed reads, until the replica takes them."""
+        self._answer_round = 0
+        """Read round of the append_entries that is being answered."""
+        self.wanted_index = 0
+        """Index that a snapshot must reach, because the leader's journal starts after this log; else 0."""
+        super().__init__(node_id, raft_log, durable_index, self._send, tuning=tuning, clock=clock, rng=rng)
+        self._set_members(raft_log.members)
+        if self._may_lead and not self._SyncObj__otherNodes:
+            self._SyncObj__raftElectionDeadline = clock()  # without peers there is no leader to wait for
+
+    # Calls of the replica.
+
+    def step(self) -> None:
+        """Handle due elections, heartbeats, commits and the proposed entry."""
+        entry, self._entry = self._entry, None
+        if self._step_in_steady_state(entry):
+            self._finish_call()
+            return
+        self._bind()
+        if entry is not None:
+            self._applyCommand(entry, self._on_outcome)
+        if self._election_is_due():
+            self._request_pre_votes()
+        self._start_round()
+        self._block_full_windows()
+        self._tick()
+        self._send_heartbeats_to_blocked()
+        self._drop_late_commands()
+        self._finish_call()
+
+    def receive(self, peer_id: str, message: RaftMessage) -> None:
+        """Handle a message of a peer. Outdated messages, and vote requests to be ignored, change nothing."""
+        if self.lost_index:
+            return
+        if self._receive_in_steady_state(peer_id, message):
+            self._finish_call()
+            return
+        if self._ignores_vote_request(message) or self._is_not_member(message):
+            return
+        self._bind()
+        self._block_full_windows()
+        peer = self._peer(peer_id)
+        self._adopt_term(message)
+        if message.HasField("vote_request") or message.HasField("pre_vote_request"):
+            self._raft_log.hide_own_removal(self._node_id)
+        if message.HasField("pre_vote_request"):
+            self._answer_pre_vote(peer_id, message)
+        elif message.HasField("pre_vote_reply"):
+            self._count_pre_vote(peer_id, message)
+        elif message.HasField("timeout_now"):
+            self._start_requested_election(peer_id, message)
+        elif message.HasField("append_entries") and message.term < self.term:
+            # pysyncobj does not answer here, and the sender would never learn that its term is over
+            self._answer_round = 0  # the sender may lead in this term by now, and this must not count for its rounds
+            self._refuse_entries(peer, next_index=1, reset=False)
+        elif not self._is_stale_reply(peer_id, message):
+            self._handle_in_pysyncobj(peer, message)
+        self._finish_call()
+
+    def pop_messages(self) -> list[tuple[str, RaftMessage]]:
+        """Return the messages since the last call, in order, as (peer id, message)."""
+        taken, self._outbox = self._outbox, []
+        return taken
+
+    def propose(self, entry: bytes) -> None:
+        """Add an entry to the leader's log with the next step. `refused` counts it if that fails."""
+        self._entry = entry
+
+    def ask_read(self, node_id: str, number: int) -> None:
+        """On a leader: request a linearizable read for a node, also for itself. `reads` has it once it is confirmed.
+
+        The request is lost if the leadership ends before.
+        """
+        self._rounds_of_term().ask(node_id, number)
+
+    def peer_connected(self, peer_id: str) -> None:
+        """Record that messages can reach this peer."""
+        peer = self._peer(peer_id)
+        self._windows[peer] = SendWindow(probing=True)
+        self._SyncObj__connectedNodes.add(peer)
+        if self._starts_cluster:
+            self._SyncObj__raftElectionDeadline = self._clock()
+
+    def peer_disconnected(self, peer_id: str) -> None:
+        """Record that messages to this peer are lost."""
+        self._SyncObj__connectedNodes.discard(self._peer(peer_id))
+
+    def forget_log(self, node_id: str) -> None:
+        """Discard the acknowledgements of a member that restarted with another log."""
+        peer = self._peer(node_id)
+        if self.is_leader and peer in self._SyncObj__raftMatchIndex:
+            self._start_replication(peer)
+
+    def step_down(self) -> None:
+        """Step down, and wait longer than the others before standing for election. Without peers, continue to lead."""
+        if not self._SyncObj__otherNodes:
+            return
+        self._bind()
+        self._SyncObj__setState(FOLLOWER)
+        self._SyncObj__raftLeader = None
+        self._SyncObj__raftElectionDeadline = self._clock() + self._election_backoff_s
+
+    def transfer_leadership(self, node_id: str) -> None:
+        """Ask a voter that has this leader's entire log to start an election at once (Ongaro's thesis, 3.10)."""
+        self._transferred_term = self.term
+        self._outbox.append((node_id, RaftMessage(term=self.term, timeout_now=TimeoutNow())))
+
+    def stop_participating(self, lost_index: int) -> None:
+        """Stop taking part after a `CommittedEntryLostError`, and keep the log.
+
+        All entries in the log are applied, since this member may not know that the last ones were committed.
+        """
+        self._bind()
+        self.lost_index, self.wanted_index = lost_index, 0
+        self._become_follower()
+        self._SyncObj__raftLeader = None
+        self._raft_log.restore_hidden_entries()
+        last_index = self._raft_log[-1][1]
+        self.committed += range(self.raftLastApplied + 1, last_index + 1)
+        self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = last_index
+        self._finish_call()
+
+    def restart(self, applied_index: int, members: Members) -> None:
+        """Continue as a follower from the state and journal of an installed snapshot.
+
+        A leader or candidate steps down too: the snapshot may have a newer term, and votes were requested with another
+        log.
+        """
+        self._bind()
+        self._become_follower()
+        self._raft_log.restart(applied_index, members)
+        self._SyncObj__raftLastApplied = self._raft_log.committed_index
+        self._SyncObj__raftCommitIndex = max(
+            self._raft_log.committed_index, min(self.commit_index, self._raft_log[-1][1])
+        )
+        self._raft_log.committed_index = self.commit_index
+        self._slowest_index = max(self._slowest_index, self._raft_log.first_index)
+        self.committed.clear()
+        self.wanted_index = 0
+        self._follow_members()
+
+    # Status.
+
+    @property
+    def next_deadline_s(self) -> float:
+        """Time of the next `step` if no message arrives before, on the clock of this core."""
+        if self.is_leader:
+            waits = self._rounds_of_term().is_asked and self.has_committed_in_term
+            return 0.0 if waits else float(self._SyncObj__newAppendEntriesTime)
+        if not self._may_lead:
+            return math.inf  # a learner only reacts to messages
+        if self.yields_to_others:
+            return float(self._SyncObj__raftElectionDeadline) + self._election_backoff_s
+        return min(float(self._SyncObj__raftElectionDeadline), self._lost_leader_deadline_s)
+
+    @property
+    def has_asked_successor(self) -> bool:
+        """Whether this member has asked another to take over in this term, even if that has failed so far."""
+        return self._transferred_term == self.term
+
+    @property
+    def has_more_to_apply(self) -> bool:
+        """Whether the next step can report or commit more entries.
+
+        Without peers that is so until all entries are committed, since pysyncobj commits before it adds a proposed
+        entry.
+        """
+        is_left = self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied
+        is_alone = self.is_leader and not self._SyncObj__otherNodes
+        return bool(is_left or (is_alone and self.commit_index < self._raft_log[-1][1]))
+
+    @property
+    def last_leader_contact_s(self) -> float:
+        """Time of the last message from a leader, on the clock of this core; on a leader, the current time."""
+        return self._clock() if self.is_leader else self._last_leader_contact_s
+
+    @property
+    def members(self) -> Members:
+        """Newest members in this member's log, committed or not."""
+        return self._members
+
+    @property
+    def decided_members(self) -> Members:
+        """Newest committed members."""
+        return self._raft_log.decided_members
+
+    @property
+    def members_index(self) -> int:
+        """Index of the entry that set the members. After a restart, the entry may be an earlier one."""
+        return self._raft_log.members_index
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no command was ever added to the log."""
+        return self._raft_log.is_unused
+
+    @property
+    def is_settled(self) -> bool:
+        """On a leader: whether its members and an entry of its own term are committed, so that members may change."""
+        return self.has_committed_in_term and self._raft_log.members_index <= self.commit_index
+
+    @property
+    def has_committed_in_term(self) -> bool:
+        """On a leader: whether an entry of its term is committed, and with it all acknowledged entries."""
+        return self._raft_log.term_at(self.commit_index) == self.term
+
+    @property
+    def match_indexes(self) -> dict[str, int]:
+        """On a leader: the last index that each peer has on disk."""
+        match = self._SyncObj__raftMatchIndex
+        others = [node_id for node_id in self._members.node_ids if node_id != self._node_id]
+        return {node_id: match.get(self._peer(node_id), 0) for node_id in others} if self.is_leader else {}
+
+    def acknowledged(self) -> dict[str, tuple[int, int]]:
+        """On a leader: return term and index of the last committed entry that each member has on disk, itself included.
+
+        Members whose last entry is older than this log are left out.
+        """
+        if not self.is_leader:
+            return {}
+        ends = {**self.match_indexes, self._node_id: self._durable_index()}
+        known = {node_id: min(index, self.commit_index) for node_id, index in ends.items()}
+        first = self._raft_log.first_index
+        return {node_id: (self._raft_log.term_at(index), index) for node_id, index in known.items() if index >= first}
+
+    @property
+    def slowest_index(self) -> int:
+        """Index up to which entries are committed and on the disks of all members. It never decreases."""
+        if self.is_leader:
+            everyone_has = min(self.match_indexes.values(), default=self._durable_index())
+            self._slowest_index = max(self._slowest_index, min(everyone_has, self.commit_index))
+        return self._slowest_index
+
+    @property
+    def round(self) -> int:
+        """Number of the current read round, which each append_entries carries."""
+        return self._rounds_of_term().round
+
+    # Calls of pysyncobj, and its messages.
+
+    def _tick(self) -> None:
+        """Run pysyncobj's tick with the election deadline hidden, unless a pre-vote was won.
+
+        pysyncobj reads the clock several times in a tick, and would start an election without a pre-vote if the
+        deadline passed in between. A grant that this tick does not use expires.
+        """
+        deadline_s = self._SyncObj__raftElectionDeadline
+        if deadline_s == _ELECTION_GRANTED_S and not self._may_use_grant:
+            deadline_s = self._clock() + self._SyncObj__generateRaftTimeout()
+        is_alone = not self._SyncObj__otherNodes and self._may_lead
+        if not is_alone and deadline_s != _ELECTION_GRANTED_S:
+            self._SyncObj__raftElectionDeadline = math.inf
+        self.doTick(0.0)
+        if self._SyncObj__raftElectionDeadline == math.inf:
+            self._SyncObj__raftElectionDeadline = deadline_s
+        elif self._SyncObj__raftElectionDeadline == _ELECTION_GRANTED_S:  # no peer is connected
+            self._SyncObj__raftElectionDeadline = self._clock() + self._SyncObj__generateRaftTimeout()
+        self._SyncObj__transferInProgress = False  # otherwise heartbeats would be ignored after a failed transfer
+
+    def _handle_in_pysyncobj(self, peer: Node, message: RaftMessage) -> None:
+        next_index = self._SyncObj__raftNextIndex.get(peer, 0)
+        known_index = self._heartbeat_index(peer) if message.HasField("append_reply") else 0
+        if message.HasField("append_entries"):
+            self._last_leader_contact_s = self._clock()
+            self._answer_round = message.append_entries.round
+            # set before the answer, which must not request entries that the sender may have removed
+            self._slowest_index = max(self._slowest_index, message.append_entries.slowest_index)
+            _, first_index, first_term = self._raft_log[0]
+            message = _skip_committed_entries(message, first_index, first_term)
+        self._SyncObj__onMessageReceived(peer, decode_message(message))
+        if message.HasField("append_entries") and message.append_entries.needs_snapshot:
+            self._answer_needs_snapshot(peer, message.append_entries.prev_index)
+        if message.HasField("append_reply") and self.is_leader:
+            self._rounds_of_term().on_answer(peer.id, message.append_reply.round)
+            self._update_send_window(peer, message.append_reply, next_index, known_index)
+
+    def _finish_call(self) -> None:
+        """End a step or message: unblock peers, restore the log's tail, and follow new commits, members and reads."""
+        if self._blocked_peers:
+            self._SyncObj__connectedNodes |= self._blocked_peers
+            self._blocked_peers.clear()
+        self._raft_log.restore_hidden_entries()
+        # pysyncobj may have computed a lower index while the tail was hidden, but committed entries stay committed
+        commit_index = max(self.commit_index, self._raft_log.committed_index)
+        self._SyncObj__raftCommitIndex = self._raft_log.committed_index = commit_index
+        if self.wanted_index <= commit_index:
+            self.wanted_index = 0  # another leader's journal still had the missing entries
+        self._follow_members()
+        if self.is_leader:
+            self.reads += self._rounds_of_term().pop_confirmed(self._node_id, self._members.is_majority)
+
+    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
+        """Notify followers of a commit at once only if one of them waits for it.
+
+        Otherwise the commit index goes out with the next entries, or with a heartbeat after `COMMIT_NOTICE_S`. This
+        halves the messages of a write.
+        """
+        if not super()._SyncObj__applyLogEntries() or not self.is_leader:
+            return False
+        if self.commit_index <= self.awaited_index:
+            return True
+        self._send_by(self._clock() + COMMIT_NOTICE_S)
+        return False
+
+    def _send_by(self, deadline_s: float) -> None:
+        """Send the next append_entries at this time, or earlier."""
+        self._SyncObj__newAppendEntriesTime: float = min(self.next_deadline_s, deadline_s)
+
+    def _peer(self, node_id: str) -> Peer:
+        """Return the peer with this id. It need not be a member by this log: a leader may know newer members."""
+        if node_id not in self._peers:
+            self._peers[node_id] = Peer(node_id)
+        return self._peers[node_id]
+
+    def _send(self, node: Node, message: Message) -> None:
+        """Queue a message of pysyncobj, with the fields that pysyncobj does not have."""
+        if message["type"] == "apply_command":  # it forwards a proposal, since this member no longer leads
+            self.refused += 1
+            return
+        if message["type"] == "next_node_idx" and message["reset"]:
+            message["next_node_idx"] = self._first_index_of_term(message["next_node_idx"])
+        encoded = encode_message(message, self.term)
+        if encoded.HasField("append_entries"):
+            encoded.append_entries.slowest_index = self.slowest_index
+            encoded.append_entries.round = self.round
+            if encoded.append_entries.needs_snapshot:
+                encoded.append_entries.prev_index = self._raft_log.first_index
+            self._on_entries_sent(node, encoded)
+        elif encoded.HasField("append_reply"):
+            encoded.append_reply.round = self._answer_round
+        elif encoded.HasField("vote_request"):
+            encoded.vote_request.handed_over = self._votes.handed_over_term == self.term
+        self._queue(node.id, encoded)
+
+    def _queue(self, peer_id: str, message: RaftMessage) -> None:
+        """Queue a message, and drop the last one to the same peer if this one makes it redundant."""
+        for place in range(len(self._outbox) - 1, -1, -1):
+            earlier_peer, earlier = self._outbox[place]
+            if earlier_peer == peer_id:
+                if _supersedes(message, earlier):
+                    del self._outbox[place]
+                break
+        self._outbox.append((peer_id, message))
+
+    # Elections.
+
+    @property
+    def _may_lead(self) -> bool:
+        return self._members.is_voter(self._node_id) and not self.is_behind and not self.lost_index
+
+    @property
+    def _pauses_votes(self) -> bool:
+        """Whether a leader's lease may rest on an answer of this member, which must then help to elect no other."""
+        return self._clock() < max(self._last_leader_contact_s, self._restarted_s) + VOTE_PAUSE_S
+
+    @property
+    def _may_use_grant(self) -> bool:
+        """Whether to start the granted election. Pre-votes may arrive after this member has answered its leader."""
+        votes, term = self._votes, self.term + 1
+        is_granted = votes.granted_term == term and self._may_lead
+        return is_granted and (votes.handed_over_term == term or not self._pauses_votes)
+
+    @property
+    def _lost_leader_deadline_s(self) -> float:
+        """Time at which this member starts a pre-vote because the connection to its leader broke.
+
+        The voters take turns, a heartbeat apart.
+        """
+        leader = self._SyncObj__raftLeader
+        if leader is None or leader in self._SyncObj__connectedNodes:
+            return math.inf
+        turn = [voter for voter in self._members.voter_ids if voter != leader.id].index(self._node_id)
+        silent_s = max(LOST_LEADER_BEATS * self._tuning.heartbeat_s, VOTE_PAUSE_S)  # the others vote from then on
+        return self._last_leader_contact_s + silent_s + (1 + turn) * self._tuning.heartbeat_s
+
+    @property
+    def _election_backoff_s(self) -> float:
+        return STEP_DOWN_ELECTIONS * self._tuning.election_max_s
+
+    @property
+    def _starts_cluster(self) -> bool:
+        """Whether this member starts the first election of a new cluster without waiting for a timeout.
+
+        That is the voter with the lowest id, once all others are connected. They still have their timeouts, in case it
+        is not elected.
+        """
+        is_new = self.term == 0 and self._node_id == min(self._members.voter_ids, default=None)
+        return is_new and self._SyncObj__otherNodes <= self._SyncObj__connectedNodes
+
+    def _become_follower(self) -> None:
+        newer_term = self._raft_log.getCurrentTerm()
+        if self.is_leader or self.is_candidate or newer_term > self.term:
+            self._SyncObj__raftLeader = None
+            self._SyncObj__setState(FOLLOWER)
+            self._SyncObj__raftElectionDeadline = self._clock() + self._SyncObj__generateRaftTimeout()
+        if newer_term > self.term:
+            self._SyncObj__setCurrentTerm(newer_term, None)
+
+    def _start_requested_election(self, peer_id: str, message: RaftMessage) -> None:
+        """Start an election on request of the leader. Heartbeats that still arrive do not delay it."""
+        may_lead = self._may_lead and not self.is_leader and not self.yields_to_others
+        if message.term == self.term and peer_id == self.leader_id and may_lead:
+            self._grant_election(handed_over=True)
+            self._SyncObj__transferInProgress = True
+
+    def _grant_election(self, *, handed_over: bool) -> None:
+        """Let pysyncobj start its election with the next step, unless a newer term or a leader appears before."""
+        votes = self._votes
+        votes.pre_votes, votes.pre_vote_term = set(), 0
+        votes.granted_term = self.term + 1
+        votes.handed_over_term = self.term + 1 if handed_over else 0
+        self._SyncObj__raftElectionDeadline = _ELECTION_GRANTED_S
+
+    def _adopt_term(self, message: RaftMessage) -> None:
+        """Become a follower on a message with a newer term, where pysyncobj does not do that itself."""
+        if message.term <= self.term or message.HasField("append_entries") or message.HasField("vote_request"):
+            return
+        self._SyncObj__setCurrentTerm(message.term, None)
+        self._SyncObj__setState(FOLLOWER)
+        self._SyncObj__raftLeader = None
+
+    # Checks of votes and replies.
+
+    def _is_stale_reply(self, peer_id: str, message: RaftMessage) -> bool:
+        """Whether to ignore a reply: one of another term, of a non-member, or a second vote (fault 6 of pysyncobj)."""
+        if message.HasField("append_reply"):
+            return message.term != self.term or peer_id not in self._members.node_ids
+        if message.HasField("vote_reply"):
+            counts = message.term == self.term and self._members.is_voter(peer_id)
+            return not counts or not self._votes.is_new(peer_id, self.term)
+        return False
+
+    def _ignores_vote_request(self, message: RaftMessage) -> bool:
+        """Whether to ignore a vote request, its term included, because the leader is alive (fault 12 of pysyncobj).
+
+        A request that the leader itself initiated is answered.
+        """
+        is_asked = message.HasField("vote_request") and not message.vote_request.handed_over
+        return is_asked and self._leader_is_alive()
+
+    def _is_not_member(self, message: RaftMessage) -> bool:
+        """Whether to refuse a vote because this node is no member by its own log.
+
+        The candidate may count a removed node of the same name, whose acknowledged entries this node does not have.
+        """
+        is_asked = message.HasField("vote_request") or message.HasField("pre_vote_request")
+        return is_asked and not self._raft_log.contains_member(self._node_id)
+
+    def _leader_is_alive(self) -> bool:
+        if self.is_leader or self._pauses_votes:
+            return True
+        leader, longest_s = self._SyncObj__raftLeader, self._tuning.election_min_s
+        if leader not in self._SyncObj__connectedNodes:
+            longest_s = min(longest_s, LOST_LEADER_BEATS * self._tuning.heartbeat_s)
+        return leader is not None and self._clock() - self._last_leader_contact_s < longest_s
+
+    # Pre-votes (Ongaro's thesis, 9.6), so that a member without a majority does not raise its term.
+
+    def _election_is_due(self) -> bool:
+        """Whether to start a pre-vote: the timeout is over, none was granted yet, and there are peers."""
+        if self.is_leader or not self._may_lead or not self._SyncObj__otherNodes:
+            return False
+        is_answered = self._SyncObj__raftElectionDeadline == _ELECTION_GRANTED_S
+        return not is_answered and self.next_deadline_s < self._clock()
+
+    def _request_pre_votes(self) -> None:
+        # In a new cluster, answers may be lost because the others have not connected to this member yet: retry soon.
+        wait_s = self._tuning.heartbeat_s if self._starts_cluster else self._SyncObj__generateRaftTimeout()
+        if self._SyncObj__raftElectionDeadline <= self._clock():  # otherwise the link to the leader broke
+            self._SyncObj__raftElectionDeadline = self._clock() + wait_s
+        self._SyncObj__raftLeader = None
+        self._votes.pre_votes, self._votes.pre_vote_term = set(), self.term + 1
+        last = self._raft_log[-1]
+        for peer_id in self._members.voter_ids:
+            if peer_id == self._node_id:
+                continue
+            request = RaftMessage(term=self.term)
+            request.pre_vote_request.last_index, request.pre_vote_request.last_term = last[1], last[2]
+            self._outbox.append((peer_id, request))
+
+    def _answer_pre_vote(self, peer_id: str, message: RaftMessage) -> None:
+        last = self._raft_log[-1]
+        asked = message.pre_vote_request
+        up_to_date = (asked.last_term, asked.last_index) >= (last[2], last[1])
+        if message.term < self.term:  # no vote, but the answer has the newer term
+            self._outbox.append((peer_id, RaftMessage(term=self.term, append_reply=AppendReply())))
+        elif up_to_date and not self._leader_is_alive():
+            reply = RaftMessage(term=self.term)
+            reply.pre_vote_reply.asked_term = message.term + 1
+            self._outbox.append((peer_id, reply))
+
+    def _count_pre_vote(self, peer_id: str, message: RaftMessage) -> None:
+        if self.is_leader or message.pre_vote_reply.asked_term != self.term + 1:
+            return
+        if self._votes.pre_vote_term != self.term + 1:
+            return
+        self._votes.pre_votes.add(peer_id)
+        if self._members.is_majority((self._node_id, *self._votes.pre_votes)):
+            self._grant_election(handed_over=False)
+
+    # Members. `member_changes.py` checks their changes (fault 15 of pysyncobj).
+
+    def _follow_members(self) -> None:
+        self._raft_log.discard_replaced_members(self.commit_index)
+        if self._raft_log.members is not self._members:
+            self._set_members(self._raft_log.members)
+
+    def _set_members(self, members: Members) -> None:
+        """Pass new members to pysyncobj: voters as other nodes, learners as read-only ones, which never count."""
+        self._members = members
+        others = [node_id for node_id in members.node_ids if node_id != self._node_id]
+        voters = {self._peer(node_id) for node_id in others if members.is_voter(node_id)}
+        learners = {self._peer(node_id) for node_id in others if not members.is_voter(node_id)}
+        for gone in (self._SyncObj__otherNodes | self._SyncObj__readonlyNodes) - (voters | learners):
+            self._windows.pop(gone, None)
+            self._blocked_peers.discard(gone)
+            self._SyncObj__raftMatchIndex.pop(gone, None)
+        self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = voters, learners
+        for node in voters | learners if self.is_leader else ():
+            if node not in self._SyncObj__raftMatchIndex:
+                self._start_replication(node)
+
+    def _start_replication(self, node: Peer) -> None:
+        """Start replication to a peer whose log is unknown."""
+        self._windows.pop(node, None)
+        self._SyncObj__raftMatchIndex[node] = 0
+        self._SyncObj__raftNextIndex[node] = self._raft_log[-1][1] + 1
+        self._SyncObj__lastResponseTime[node] = self._clock()
+
+    # Flow control, which pysyncobj lacks.
+
+    def _on_entries_sent(self, node: Node, message: RaftMessage) -> None:
+        """Record a sent append_entries, and block the peer until the next step if its window is full.
+
+        A peer that needs a snapshot is blocked too: pysyncobj would repeat that notice for as long as a heartbeat.
+        """
+        window = self._windows.setdefault(node, SendWindow(probing=True))
+        window.last_sent_s = self._clock()
+        if message.append_entries.needs_snapshot:
+            self._block_peer(node)
+        if message.append_entries.entries:
+            window.sent(message.append_entries.entries[-1].index, message.ByteSize(), self._clock())
+            if window.is_full(self._clock()):
+                self._block_peer(node)
+
+    def _block_full_windows(self) -> None:
+        if self.is_leader:
+            for node, window in self._windows.items():
+                if window.is_full(self._clock()):
+                    self._block_peer(node)
+        else:
+            self._windows.clear()  # messages of an earlier leadership must not block the next one
+
+    def _block_peer(self, node: Node) -> None:
+        """Mark a peer as disconnected until the step ends, so that pysyncobj stops sending to it."""
+        if node in self._SyncObj__connectedNodes:
+            self._SyncObj__connectedNodes.discard(node)
+            self._blocked_peers.add(node)
+
+    def _send_heartbeats_to_blocked(self) -> None:
+        """Send heartbeats to blocked peers, which would start an election otherwise."""
+        for node in self._blocked_peers if self.is_leader else ():
+            window = self._windows[node]
+            if self._clock() - window.last_sent_s >= self._tuning.heartbeat_s:
+                beat = AppendEntries(
+                    prev_index=self._heartbeat_index(node), slowest_index=self.slowest_index, round=self.round
+                )
+                window.heartbeat_sent(beat.prev_index, self._clock())
+                beat.prev_term = self._raft_log.term_at(beat.prev_index)
+                beat.commit_index = min(self.commit_index, beat.prev_index)
+                self._outbox.append((node.id, RaftMessage(term=self.term, append_entries=beat)))
+
+    def _heartbeat_index(self, node: Node) -> int:
+        """Return the last index that a peer is known to have: its newest acknowledged one, or the start of this log."""
+        return max(self._SyncObj__raftMatchIndex.get(node, 0), self._raft_log[0][1])
+
+    # Answers to append_entries.
+
+    def _update_send_window(self, peer: Node, reply: AppendReply, next_index: int, known_index: int) -> None:
+        """Update the send window after an answer.
+
+        `next_index` and `known_index` are from before pysyncobj handled the answer: the next index to send, and the
+        last one that the peer was known to have.
+        """
+        window = self._windows.setdefault(peer, SendWindow(probing=True))
+        if not reply.success and not reply.reset:
+            return  # it downloads a snapshot
+        if not reply.success:
+            self._windows[peer] = SendWindow(probing=True, last_sent_s=window.last_sent_s)
+            log_end = self._raft_log[-1][1] + 1
+            self._SyncObj__raftNextIndex[peer] = min(self._SyncObj__raftNextIndex[peer], log_end)
+            self._send_by(0.0)  # find the first conflicting entry without waiting
+            return
+        # Answers that confirm no new entry, such as those to heartbeats, do not end the probing of a peer.
+        if not window.probing or reply.next_index >= next_index or reply.next_index > known_index + 1:
+            window.acknowledged(reply.next_index - 1, self._clock())
+        else:
+            window.drop_lost(reply.next_index - 1)
+        if self._SyncObj__raftNextIndex[peer] < next_index:
+            # later entries were sent already: do not send them again
+            self._SyncObj__raftNextIndex[peer] = next_index
+
+    def _refuse_entries(self, peer: Node, *, next_index: int, reset: bool) -> None:
+        """Refuse an append_entries that does not fit. With `reset`, the leader continues at `next_index`."""
+        answer = {"type": "next_node_idx", "next_node_idx": next_index, "reset": reset, "success": False}
+        self._send(peer, answer)
+
+    def _answer_needs_snapshot(self, peer: Node, reach_index: int) -> None:
+        """Handle the notice that the leader can only send entries after `reach_index`.
+
+        If the entries up to there are committed here, the leader can continue after them; otherwise a snapshot is
+        needed.
+        """
+        is_here = self.commit_index >= reach_index
+        self.wanted_index = 0 if is_here else reach_index
+        # without an answer the leader might count too few living members, and step down
+        self._refuse_entries(peer, next_index=self.commit_index + 1 if is_here else 0, reset=is_here)
+
+    def _first_index_of_term(self, index: int) -> int:
+        """Return the first uncommitted index with the same term as this one.
+
+        The sender has a different term at `index`, so it can skip this whole term (Raft, end of 5.3).
+        """
+        if index > self._raft_log[-1][1]:
+            return index
+        return self._raft_log.first_index_of_term(index, self.slowest_index + 1)
+
+    # Read rounds.
+
+    def _start_round(self) -> None:
+        """Start a round for waiting reads, whose append_entries confirm that this member still leads."""
+        if not (self.is_leader and self._rounds_of_term().is_asked and self.has_committed_in_term):
+            return
+        if self._rounds_of_term().begin(self.commit_index):
+            self._send_by(0.0)
+
+    def _rounds_of_term(self) -> ReadRounds:
+        if self._rounds_term != self.term:
+            self._rounds, self._rounds_term = ReadRounds(), self.term
+        return self._rounds
+
+    # The steady state: a fast path without pysyncobj. The leader sends new entries to followers that have all earlier
+    # ones, counts their answers and commits, and a follower appends and answers. Messages, state and random draws are
+    # the same as on the slow path, and tests/unit/consensus/test_steady_state.py compares both.
+    #
+    # A method returns False, without having changed anything, where more is needed: an election, another term, a gap, a
+    # conflict, a snapshot, a learner or a broken link. Then the slow path is taken.
+
+    def _receive_in_steady_state(self, peer_id: str, message: RaftMessage) -> bool:
+        """Handle an append_entries that continues this log, or a follower's successful answer."""
+        if not self._tuning.steady_state or message.term != self._SyncObj__raftCurrentTerm:
+            return False
+        if self._SyncObj__raftState == LEADER:
+            return message.HasField("append_reply") and self._handle_success(peer_id, message.append_reply)
+        return message.HasField("append_entries") and self._append_next(peer_id, message.append_entries)
+
+    def _append_next(self, peer_id: str, body: AppendEntries) -> bool:
+        leader, now_s = self._SyncObj__raftLeader, self._clock()
+        if leader is None or leader.id != peer_id:
+            return False
+        _, last_index, last_term = self._raft_log[-1]
+        follows = body.prev_index == last_index and body.prev_term == last_term and not body.needs_snapshot
+        if not follows or self._SyncObj__transferInProgress:
+            return False
+        self._last_leader_contact_s = now_s
+        self._SyncObj__raftElectionDeadline = now_s + self._election_timeout_s()
+        self._slowest_index = max(self._slowest_index, body.slowest_index)
+        for entry in body.entries:
+            self._raft_log.add(entry.data, entry.index, entry.term)
+            last_index = entry.index
+        self._SyncObj__raftCommitIndex = max(self._SyncObj__raftCommitIndex, min(body.commit_index, last_index))
+        reply = AppendReply(next_index=last_index + 1, success=True, round=body.round)
+        self._queue(peer_id, RaftMessage(term=self._SyncObj__raftCurrentTerm, append_reply=reply))
+        return True
+
+    def _handle_success(self, peer_id: str, reply: AppendReply) -> bool:
+        peer, index = self._peer(peer_id), reply.next_index - 1
+        window = self._windows.get(peer)
+        if not reply.success or window is None or window.probing:
+            return False
+        now_s = self._clock()
+        self._SyncObj__raftMatchIndex[peer] = index  # it never decreases
+        self._SyncObj__raftNextIndex[peer] = max(self._SyncObj__raftNextIndex[peer], index + 1)
+        self._SyncObj__lastResponseTime[peer] = now_s
+        self._rounds_of_term().on_answer(peer_id, reply.round)
+        window.acknowledged(index, now_s)
+        return True
+
+    def _election_timeout_s(self) -> float:
+        tuning = self._tuning
+        return tuning.election_min_s + (tuning.election_max_s - tuning.election_min_s) * self._rng.random()
+
+    def _step_in_steady_state(self, entry: bytes | None) -> bool:
+        """On a leader: commit, and send the new entry or a due heartbeat. On a follower: report committed entries."""
+        if not self._tuning.steady_state:
+            return False
+        if self._SyncObj__raftState == LEADER:
+            return self._lead_in_steady_state(entry)
+        return entry is None and self._follow_in_steady_state()
+
+    def _follow_in_steady_state(self) -> bool:
+        is_quiet = self._SyncObj__raftState == FOLLOWER and self._SyncObj__raftLeader in self._SyncObj__connectedNodes
+        if not is_quiet or self._SyncObj__raftElectionDeadline < self._clock():  # also if a pre-vote was won
+            return False
+        self._report_committed()
+        return True
+
+    def _lead_in_steady_state(self, entry: bytes | None) -> bool:
+        now_s, peers = self._clock(), self._SyncObj__otherNodes
+        last_index = self._raft_log[-1][1]
+        if not self._are_all_up_to_date(last_index, now_s):
+            return False
+        self._start_round()
+        decided_index = self._majority_index(peers)
+        is_due = now_s > self._SyncObj__newAppendEntriesTime
+        if decided_index > self._SyncObj__raftCommitIndex:
+            self._SyncObj__raftCommitIndex = decided_index
+            is_due = is_due or decided_index <= self.awaited_index
+            self._send_by(now_s + COMMIT_NOTICE_S)
+        self._report_committed()
+        if entry is not None:
+            self._raft_log.add(entry, last_index + 1, self._SyncObj__raftCurrentTerm)
+        if entry is not None or is_due:
+            self._send_next(last_index, entry, now_s)
+        return True
+
+    def _are_all_up_to_date(self, last_index: int, now_s: float) -> bool:
+        """Whether the fast path is possible for this leader.
+
+        An entry of its term must be committed, and all other members must be connected voters that answer and were sent
+        all entries.
+        """
+        peers, silent_s = self._SyncObj__otherNodes, now_s - self._tuning.election_max_s
+        if not peers or self._SyncObj__readonlyNodes or not peers <= self._SyncObj__connectedNodes:
+            return False
+        for peer in peers:
+            window = self._windows.get(peer)
+            if window is None or window.is_full(now_s):
+                return False
+            is_silent = self._SyncObj__lastResponseTime[peer] <= silent_s
+            if is_silent or self._SyncObj__raftNextIndex[peer] != last_index + 1:
+                return False
+        return self.has_committed_in_term
+
+    def _majority_index(self, peers: set[Node]) -> int:
+        """Return the last index that a majority of voters has on disk. `DurableMatchIndex` includes this leader."""
+        held = sorted((self._SyncObj__raftMatchIndex[peer] for peer in peers), reverse=True)
+        return held[(len(peers) + 1) // 2 - 1]
+
+    def _report_committed(self) -> None:
+        """Report newly committed entries to the replica."""
+        first, last = self._SyncObj__raftLastApplied + 1, self._SyncObj__raftCommitIndex
+        if last < first:
+            return
+        self.committed += range(first, last + 1)
+        self._SyncObj__raftLastApplied = last
+        waiting = self._SyncObj__commandsWaitingCommit
+        for index in range(first, last + 1) if waiting else ():
+            waiting.pop(index, None)  # left by the slow path; no caller waits for them there
+
+    def _send_next(self, previous_index: int, entry: bytes | None, now_s: float) -> None:
+        """Send the same message to all peers, since they have the same log."""
+        term = self._SyncObj__raftCurrentTerm
+        body = AppendEntries(
+            prev_index=previous_index,
+            prev_term=self._raft_log.term_at(previous_index),
+            commit_index=self._SyncObj__raftCommitIndex,
+            slowest_index=self.slowest_index,
+            round=self.round,
+        )
+        if entry is not None:
+            body.entries.append(LogEntry(index=previous_index + 1, term=term, data=entry))
+        message = RaftMessage(term=term, append_entries=body)
+        size_bytes = message.ByteSize()
+        for peer in self._SyncObj__otherNodes:
+            window = self._windows[peer]
+            window.last_sent_s = now_s
+            if entry is not None:
+                window.sent(previous_index + 1, size_bytes, now_s)
+                self._SyncObj__raftNextIndex[peer] = previous_index + 2
+            self._outbox.append((peer.id, message))
+        self._SyncObj__newAppendEntriesTime = now_s + self._tuning.heartbeat_s
+
+
+@dataclass(slots=True)
+class _VoteCount:
+    """Votes for this member in the current election and in its pre-vote, one per voter (fault 6 of pysyncobj)."""
+
+    votes: set[str] = field(default_factory=set)
+    vote_term: int = 0
+    pre_votes: set[str] = field(default_factory=set)
+    pre_vote_term: int = 0
+    granted_term: int = 0
+    """Term for which a pre-vote was won, or the leader requested an election."""
+    handed_over_term: int = 0
+    """Term for which the leader requested an election."""
+
+    def is_new(self, voter_id: str, term: int) -> bool:
+        """Count a vote. Return False if this voter was counted in this term before."""
+        if self.vote_term != term:
+            self.votes, self.vote_term = set(), term
+        was_counted = voter_id in self.votes
+        self.votes.add(voter_id)
+        return not was_counted
+
+
+def _supersedes(message: RaftMessage, earlier: RaftMessage) -> bool:
+    """Return whether a message makes an earlier one redundant: an append_entries without entries, or an older reply."""
+    if earlier.term != message.term:
+        return False
+    if earlier.HasField("append_entries"):
+        return not earlier.append_entries.entries and message.HasField("append_entries")
+    if not (earlier.HasField("append_reply") and message.HasField("append_reply")):
+        return False
+    return message.append_reply.success and message.append_reply.next_index >= earlier.append_reply.next_index
+
+
+def _skip_committed_entries(message: RaftMessage, first_index: int, first_term: int) -> RaftMessage:
+    """Return an append_entries without the entries before the start of this member's log, which are committed.
+
+    A leader's journal may start earlier than this one. Without this, pysyncobj would not find `prev_index` here, and
+    request everything after its last entry again.
+    """
+    body = message.append_entries
+    if body.needs_snapshot or body.prev_index >= first_index:
+        return message
+    rest = AppendEntries(
+        prev_index=first_index,
+        prev_term=first_term,
+        commit_index=body.commit_index,
+        entries=[entry for entry in body.entries if entry.index > first_index],
+    )
+    return RaftMessage(term=message.term, append_entries=rest)
