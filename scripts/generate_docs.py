@@ -24,8 +24,9 @@ from tallystick import errors
 from tallystick._folder import limits as folder_limits
 from tallystick._rpc import call_limits
 from tallystick.errors import REASONS, TallystickError
-from tallystick_node.access import guard_limits, token_limits
 from tallystick_node.access import limits as access_limits
+from tallystick_node.access import limits as guard_limits
+from tallystick_node.access import limits as token_limits
 from tallystick_node.access.audit import limits as audit_limits
 from tallystick_node.api import limits as api_limits
 from tallystick_node.backups import limits as backup_limits

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from tallystick_node.consensus import cluster_time
-from tallystick_node.consensus.cluster_clock import ClusterClock
-from tallystick_node.consensus.cluster_time import ClusterTime
+from tallystick_node.consensus.cluster_time import ClusterClock, ClusterTime
 from tests.mutants.guard import Guard, replaced
 from tests.seeds.checks import PromiseBroken
 from tests.seeds.clocks import run_clocks

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tallystick_node.consensus.cluster_time import CLOCKS_AGREE_S
+from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tests.unit.consensus.clock_cluster import DAY_S, ClockCluster
 
 JUMPS = st.sampled_from([0.0, 3.0, -3.0, 7.0, -7.0, DAY_S, -DAY_S, 400 * DAY_S])

@@ -36,7 +36,7 @@ from tallystick_node.core.types import MAIN, Applied, Mutation, Target
 from tallystick_node.encoding.commands import decode_commands, encode_command, encode_request
 from tallystick_node.encoding.fingerprints import with_fork_key, with_key
 from tallystick_node.encoding.steps import completed_mutation, result_of
-from tallystick_node.feed.filter import EventFilter
+from tallystick_node.feed.feed import EventFilter
 from tallystick_node.storage.state.database import Database, Entry
 from tallystick_node.storage.state.queries import AtSeq, AtTime, Head
 from tallystick_node.storage.state.verify import verify

@@ -16,7 +16,7 @@ from typing import Final
 
 from tallystick import Client, Consistency, RetentionPolicy, ops
 from tallystick.errors import NotFound, TallystickError
-from tallystick_node.consensus.cluster_time import CLOCKS_AGREE_S
+from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.sim.cluster import SimCluster
 from tallystick_node.sim.host import UNIX_START_MS
 from tests.seeds.checks import PromiseBroken

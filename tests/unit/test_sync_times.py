@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from tallystick_node.consensus.sync_thread import SyncThread
-from tallystick_node.web.sync_times import TimedSyncs
+from tallystick_node.consensus.sync_thread import SyncThread, TimedSyncs
 
 
 async def test_a_sync_shows_while_it_runs_and_is_counted_at_its_end() -> None:

@@ -1,1 +1,4 @@
-"""Access control: identities, their rights, and the audit log. `api/guard/` applies them to calls."""
+"""Access control: the identity of a caller, the rights that the rules give it, and the audit log.
+
+`guard.py` puts these together for each call.
+"""

@@ -103,8 +103,7 @@ def make_authenticator(config: NodeConfig, active: ActiveRules, unix_ms: Callabl
     """Return the authenticator of a node. With JWTs, the node must run `jwts.keys.run`."""
     if not (config.jwt_issuer and config.jwt_audience and config.jwt_keys):
         return Authenticator(active, unix_ms)
-    from tallystick_node.access.jwt_keys import IssuerKeys
-    from tallystick_node.access.jwt_verifier import JwtVerifier
+    from tallystick_node.access.jwt_verifier import IssuerKeys, JwtVerifier
 
     keys = IssuerKeys(config.jwt_keys)
     return Authenticator(

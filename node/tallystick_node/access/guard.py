@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from tallystick.errors import Denied, TallystickError, Unavailable
-from tallystick_node.access import guard_limits
+from tallystick_node.access import limits
 from tallystick_node.access.active_rules import RECHECK, ActiveRules
 from tallystick_node.access.audit.lines import Details
 from tallystick_node.access.audit.log import OK, AuditedStream, AuditLog, refusal
@@ -29,8 +31,9 @@ from tallystick_node.access.authentication import Authenticator, ExpiredError, u
 from tallystick_node.access.identity import Credentials, Identity
 from tallystick_node.access.needs import Need, denied
 from tallystick_node.access.permissions import Permissions
-from tallystick_node.access.refusals import Refusals
 from tallystick_node.access.rules import Mode
+
+log: Final = logging.getLogger(__name__)
 
 CANCELLED: Final = "CANCELLED"
 """Result of a call whose client left, or whose deadline passed."""
@@ -116,7 +119,7 @@ class Guard:
         outer = RECHECK.set(None)
         try:
             with contextlib.suppress(TallystickError):
-                await self._catch_up(guard_limits.CATCH_UP_S)
+                await self._catch_up(limits.CATCH_UP_S)
         finally:
             RECHECK.reset(outer)
 
@@ -279,7 +282,7 @@ class Admission:
         for need in needs:
             later.pop(need, None)
             later[need] = None
-        while len(later) > guard_limits.STREAM_NEEDS:
+        while len(later) > limits.STREAM_NEEDS:
             del later[next(iter(later))]
 
     def recheck(self) -> None:
@@ -408,7 +411,42 @@ class Admission:
         if identity is None or identity.expires_unix_ms is None:
             return None
         left_s = (identity.expires_unix_ms - self._caller.guard.unix_ms()) / 1000
-        return min(max(left_s, guard_limits.EXPIRY_MIN_S), guard_limits.EXPIRY_MAX_S)
+        return min(max(left_s, limits.EXPIRY_MIN_S), limits.EXPIRY_MAX_S)
+
+
+class Refusals:
+    """Counts the calls that one node refused, and logs them at a limited rate.
+
+    Attributes:
+        counts: calls since the start, by reason and by whether it was a dry run, in which they were served.
+    """
+
+    def __init__(self, unix_ms: Callable[[], int]) -> None:
+        self.counts: Final = Counter[tuple[str, bool]]()
+        self._unix_ms = unix_ms
+        self._since_ms = 0
+        self._logged: set[tuple[str, bool]] = set()
+        self._left_out = 0
+
+    def add(self, error: Denied, identity: Identity | None, source: str, call: str, *, is_dry_run: bool) -> None:
+        """Count a refusal, and log it unless an equal one or too many others were logged lately."""
+        self.counts[error.reason.value, is_dry_run] += 1
+        now_ms = self._unix_ms()
+        if abs(now_ms - self._since_ms) >= limits.REFUSALS_EVERY_S * 1000:
+            self._since_ms = now_ms
+            self._logged.clear()
+        key = (error.message, is_dry_run)
+        if key in self._logged or len(self._logged) >= limits.REFUSALS_LOGGED:
+            self._left_out += 1
+            return
+        self._logged.add(key)
+        who = "" if identity is None else identity.name
+        fields = {"who": who, "from": source, "call": call, "why": error.message, "left_out": self._left_out}
+        self._left_out = 0
+        if is_dry_run:
+            log.warning("the access rules would refuse a call", extra={"event": "access_would_refuse", **fields})
+        else:
+            log.warning("a call was refused", extra={"event": "access_refused", **fields})
 
 
 def _named(needs: Sequence[Need]) -> tuple[str, list[str]]:

@@ -23,7 +23,7 @@ from tallystick_node.api.headers import Headers, consistency_of, read_options
 from tallystick_node.api.revisions import has_reached, position_of, revisions_are_of
 from tallystick_node.core import limits
 from tallystick_node.core.logs import AppendResult, Checkpoint, CheckpointEvent
-from tallystick_node.feed.filter import EventFilter
+from tallystick_node.feed.feed import EventFilter
 from tallystick_node.services.leases import LeaseService
 from tallystick_node.services.logs import LogService, WriteOptions
 from tallystick_node.services.replicated_log import Consistency, ReadOptions

@@ -1,41 +1,43 @@
-"""Compute cluster time: one time for all nodes, from the clocks of a majority of the voters.
+"""Cluster time: one time for all nodes, from the clocks of a majority of the voters.
 
 The leader compares the voters' wall clocks, and advances cluster time by its own monotonic clock, which no
 administrator or time server sets. Followers advance the time that the leader sent last, and a new leader continues from
 there. So a single wrong wall clock has no effect, and a slow drift is followed without a step.
 
-All times are seconds. `now_s` is this node's monotonic clock; the others are Unix time. This module reads no clock.
+All times are seconds. `now_s` is this node's monotonic clock; the others are Unix time.
+`ClusterTime` computes without reading a clock, and `ClusterClock` gives it the readings of this node and its peers.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-CLOCKS_AGREE_S: Final = 5.0
-"""Largest distance from the median at which clocks count as agreeing. A clock further from cluster time raises an
-alarm."""
+from tallystick.peer.v1.peer_pb2 import Clocks, RaftMessage
+from tallystick_node.consensus.limits import (
+    CLOCKS_AGREE_S,
+    DISPUTE_WAIT_S,
+    FIRST_TIME_S,
+    JUMP_WAIT_S,
+    READING_AGE_S,
+    ROUND_TRIP_S,
+    SLEW,
+)
 
-JUMP_WAIT_S: Final = 3600.0
-"""Time for which retention removes nothing by age after cluster time jumped, so that the clocks can be corrected."""
+log = logging.getLogger(__name__)
 
-DISPUTE_WAIT_S: Final = 1.0
-"""Time for which retention removes nothing by age after a comparison without a majority of agreeing clocks."""
+CLOCK_SKEW: Final = "CLOCK_SKEW"
+"""Alarm: this node's wall clock is far from cluster time."""
+CLOCKS_DISAGREE: Final = "CLOCKS_DISAGREE"
+"""Alarm of a leader: no majority of the voters' clocks agrees, so retention removes nothing by age."""
+CLOCK_JUMP: Final = "CLOCK_JUMP"
+"""Alarm: the clocks of a majority jumped, so removal by age is paused for an hour."""
 
-FIRST_TIME_S: Final = 0.3
-"""Time for which a new leader without cluster time waits for agreeing clocks before it proposes commands."""
-
-SLEW: Final = 0.001
-"""Largest correction of cluster time towards the agreed clocks, in seconds per second."""
-
-READING_AGE_S: Final = 10.0
-"""Age up to which a reading of another voter's clock is used."""
-
-ROUND_TRIP_S: Final = 2.0
-"""Largest round trip of a reading that is used: the clock was read at an unknown moment within it."""
+_COMPARE_EVERY_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,3 +154,166 @@ class ClusterTime:
 
     def _wait(self, now_s: float, seconds: float) -> None:
         self._waits_until_s = max(self._waits_until_s, now_s + seconds)
+
+
+class ClusterClock:
+    """Cluster time of one node.
+
+    The node's own wall clock is used until cluster time is known, and while the leader is of a version without it.
+
+    Args:
+        steady_s: returns monotonic seconds, preferably including the time that the machine sleeps.
+        wall_ms: returns the machine's wall clock, as Unix time in milliseconds.
+        jump_wait_s: pause of removal by age after a jump.
+    """
+
+    def __init__(
+        self, steady_s: Callable[[], float], wall_ms: Callable[[], int], *, jump_wait_s: float = JUMP_WAIT_S
+    ) -> None:
+        self._steady_s = steady_s
+        self._wall_ms = wall_ms
+        self._time = ClusterTime(jump_wait_s)
+        self._readings: dict[str, Reading] = {}
+        self._compared_s = 0.0
+        self._has_compared = False
+        """Whether a majority has answered this leader. Before that its time may be outdated, so it is not sent."""
+        self._leads_since_s: float | None = None
+        self._answers_ms = 0
+        self._alarms: Mapping[str, str] = {}
+
+    # For the node.
+
+    def unix_ms(self) -> int:
+        """Return the time for timestamps: cluster time, or this node's wall clock until that is known.
+
+        It is never before 1970, since timestamps are unsigned, and 0 stands for an unknown time.
+        """
+        cluster_s = self._time.at(self._steady_s())
+        return max(1, self._wall_ms() if cluster_s is None else round(cluster_s * 1000))
+
+    def removal_unix_ms(self) -> int | None:
+        """Return the time from which removal computes ages, or None while removal by age must wait."""
+        now_s = self._steady_s()
+        return None if self._time.waits_s(now_s) or self._time.at(now_s) is None else self.unix_ms()
+
+    @property
+    def offset_ms(self) -> int:
+        """Difference between this node's wall clock and cluster time; positive if the clock is ahead."""
+        return self._wall_ms() - self.unix_ms() if self.is_known else 0
+
+    @property
+    def alarms(self) -> dict[str, str]:
+        """Active clock alarms by code, each with its reason."""
+        alarms = {}
+        offset_s, waits_s = self.offset_ms / 1000, self._time.waits_s(self._steady_s())
+        if abs(offset_s) > CLOCKS_AGREE_S:
+            way = "ahead of" if offset_s > 0 else "behind"
+            alarms[CLOCK_SKEW] = (
+                f"this node's clock is {_duration(abs(offset_s))} {way} the clocks of a majority; correct it"
+            )
+        if self._time.is_disputed:
+            alarms[CLOCKS_DISAGREE] = (
+                "the nodes' clocks differ, and no majority agrees; retention removes nothing by age until "
+                "one does. Check the clocks"
+            )
+        if waits_s > DISPUTE_WAIT_S:
+            alarms[CLOCK_JUMP] = (
+                "the clocks of a majority jumped; retention removes nothing by age for "
+                f"{_duration(waits_s)}. Check the clocks"
+            )
+        return alarms
+
+    def log_alarms(self) -> None:
+        """Log each alarm when it begins and when it ends."""
+        before, self._alarms = self._alarms, self.alarms
+        for code, why in self._alarms.items():
+            if code not in before:
+                log.warning(why, extra={"event": code.lower(), "offset_ms": self.offset_ms})
+        for code in before:
+            if code not in self._alarms:
+                log.info("the clocks agree again", extra={"event": "clock_alarm_ended", "alarm": code})
+
+    # For consensus.
+
+    @property
+    def is_known(self) -> bool:
+        """Whether cluster time is known."""
+        return self._time.at(self._steady_s()) is not None
+
+    @property
+    def may_begin(self) -> bool:
+        """Whether a new leader can propose commands: it knows the time, or has waited long enough for it."""
+        since_s = self._leads_since_s
+        return self.is_known or (since_s is not None and self._steady_s() - since_s >= FIRST_TIME_S)
+
+    def is_far_off(self, unix_ms: int) -> bool:
+        """Return whether a timestamp is too far from cluster time for the log. 0, an unknown time, is not."""
+        return bool(unix_ms) and self.is_known and abs(unix_ms - self.unix_ms()) > CLOCKS_AGREE_S * 1000
+
+    def stamp(self, message: RaftMessage) -> None:
+        """Add this node's clock readings to an append_entries, or to the answer to one."""
+        if message.HasField("append_entries"):
+            message.append_entries.clocks.CopyFrom(self._clocks(self._steady_ms()))
+            if not self._has_compared:
+                message.append_entries.clocks.cluster_unix_ms = 0
+        elif message.HasField("append_reply"):
+            message.append_reply.clocks.CopyFrom(self._clocks(self._answers_ms))
+
+    def follow(self, message: RaftMessage) -> None:
+        """Take cluster time from an append_entries of the current leader."""
+        entries = message.append_entries
+        self._readings.clear()  # the monotonic clock may stop before this node leads again, and they would look recent
+        self._has_compared = False
+        self._leads_since_s = None
+        if not entries.HasField("clocks"):
+            self._time.discard()
+            return
+        self._answers_ms = entries.clocks.sent_ms
+        if entries.clocks.cluster_unix_ms:
+            cluster_s, waits_s = entries.clocks.cluster_unix_ms / 1000, entries.clocks.removal_waits_ms / 1000
+            self._time.follow(self._steady_s(), cluster_s, waits_s)
+
+    def on_answer(self, node_id: str, message: RaftMessage) -> None:
+        """On a leader: store the clock readings of a follower's answer."""
+        clocks = message.append_reply.clocks
+        if clocks.sent_ms:
+            self._readings[node_id] = Reading(
+                clocks.sent_ms / 1000,
+                self._steady_s(),
+                clocks.wall_unix_ms / 1000,
+                clocks.cluster_unix_ms / 1000 if clocks.cluster_unix_ms else None,
+                clocks.removal_waits_ms / 1000,
+            )
+
+    def lead(self, node_id: str, voter_ids: Sequence[str]) -> None:
+        """Compare the clocks regularly. Call this with each step of a leader."""
+        now_s = self._steady_s()
+        if self._leads_since_s is None:
+            self._leads_since_s = now_s
+        if self.is_known and self._has_compared and now_s - self._compared_s < _COMPARE_EVERY_S:
+            return
+        self._compared_s = now_s
+        self._readings = {voter: reading for voter, reading in self._readings.items() if voter in voter_ids}
+        self._readings.pop(node_id, None)
+        self._has_compared = self._has_compared or 2 * (1 + len(self._readings)) > len(voter_ids)
+        self._time.lead(now_s, self._wall_ms() / 1000, self._readings.values(), len(voter_ids))
+
+    def _clocks(self, sent_ms: int) -> Clocks:
+        now_s = self._steady_s()
+        cluster_s = self._time.at(now_s)
+        return Clocks(
+            cluster_unix_ms=0 if cluster_s is None else max(0, round(cluster_s * 1000)),
+            wall_unix_ms=max(0, self._wall_ms()),
+            removal_waits_ms=round(self._time.waits_s(now_s) * 1000),
+            sent_ms=sent_ms,
+        )
+
+    def _steady_ms(self) -> int:
+        return max(1, int(self._steady_s() * 1000))  # 0 stands for no reading
+
+
+def _duration(seconds: float) -> str:
+    for unit_s, unit in ((86_400, "days"), (3600, "hours"), (60, "minutes")):
+        if seconds >= 2 * unit_s:
+            return f"{seconds / unit_s:.0f} {unit}"
+    return f"{seconds:.0f} seconds"

@@ -80,3 +80,25 @@ JOURNAL_TAIL_ENTRIES: Final = 1000
 JOURNAL_KEPT_BYTES: Final = 256 * 1024 * 1024
 """Size of the journal up to which entries for slow members are kept. Beyond it, a member that needs older entries gets
 a copy of the state."""
+
+CLOCKS_AGREE_S: Final = 5.0
+"""Largest distance from the median at which clocks count as agreeing. A clock further from cluster time raises an
+alarm."""
+
+JUMP_WAIT_S: Final = 3600.0
+"""Time for which retention removes nothing by age after cluster time jumped, so that the clocks can be corrected."""
+
+DISPUTE_WAIT_S: Final = 1.0
+"""Time for which retention removes nothing by age after a comparison without a majority of agreeing clocks."""
+
+FIRST_TIME_S: Final = 0.3
+"""Time for which a new leader without cluster time waits for agreeing clocks before it proposes commands."""
+
+SLEW: Final = 0.001
+"""Largest correction of cluster time towards the agreed clocks, in seconds per second."""
+
+READING_AGE_S: Final = 10.0
+"""Age up to which a reading of another voter's clock is used."""
+
+ROUND_TRIP_S: Final = 2.0
+"""Largest round trip of a reading that is used: the clock was read at an unknown moment within it."""

@@ -33,7 +33,7 @@ from tallystick.peer.v1.peer_pb2 import (
     ReadReply,
     ReadRequest,
 )
-from tallystick_node.consensus.cluster_clock import ClusterClock
+from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.entries import decode_entry, encode_commands, encode_members_entry
 from tallystick_node.consensus.interfaces import CommittedEntry, StateMachine
 from tallystick_node.consensus.limits import (

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, field
 
-from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
-from tallystick_node.consensus.limits import APPEND_BATCH_BYTES, JOURNAL_KEPT_BYTES, JOURNAL_TAIL_ENTRIES
+from tallystick_node.consensus.limits import APPEND_BATCH_BYTES, JOURNAL_KEPT_BYTES, JOURNAL_TAIL_ENTRIES, JUMP_WAIT_S
 
 
 @dataclass(frozen=True, slots=True)

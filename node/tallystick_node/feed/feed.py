@@ -10,17 +10,90 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
-from typing import Final, Protocol
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from tallystick.errors import Compacted, Invalid, Overloaded, Reason, Unavailable
+from tallystick_node.core.access import AccessEvent
+from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
+from tallystick_node.core.contexts import ContextEvent, WriterIdsEvent
+from tallystick_node.core.logs import MutationEvent
+from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
+from tallystick_node.core.retention import RetentionEvent
+from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
-from tallystick_node.feed.filter import BATCH_BYTES, BATCH_EVENTS, Batch, EventFilter, select_events
-from tallystick_node.feed.ring import EventRing
-from tallystick_node.feed.waiting import Waiter, WaitingWatchers
+from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent
+from tallystick_node.storage.state.events import event_bytes
 
 MARK_AFTER_EVENTS: Final = 10_000
 """Number of events that do not match after which a reader gets its new cursor."""
+
+BATCH_EVENTS: Final = 500
+"""Number of events in a batch."""
+
+BATCH_BYTES: Final = 1024 * 1024
+"""Size of the events in a batch. A single larger event still gets a batch."""
+
+SCAN_EVENTS: Final = 2000
+"""Number of events that are checked before other tasks run."""
+
+_EVENT_OVERHEAD_BYTES: Final = 256  # estimated size of names, hashes and numbers
+
+_NAMESPACE_EVENTS: Final = (ContextEvent, TeamCheckpointEvent, TeamCheckpointDeletedEvent, RetentionEvent, SchemaEvent)
+"""Events of no single agent, which only a watch of the entire namespace gets."""
+
+_UNWATCHED_EVENTS: Final = (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent, AccessEvent)
+
+_Waiter: TypeAlias = "asyncio.Future[int]"
+
+_SCAN_AGAIN: Final = 0
+"""The new events are unknown: the watcher continues at its own cursor."""
+
+
+@dataclass(frozen=True, slots=True)
+class EventFilter:
+    """Selects the events of one agent, of agents with a name prefix, or of an entire namespace.
+
+    Attributes:
+        visible: is asked for each batch, and returns a further test of the events that match, or None.
+
+    Raises:
+        Invalid: agent and prefix are both given.
+    """
+
+    namespace: str
+    agent: str | None = None
+    prefix: str | None = None
+    visible: Callable[[], Callable[[Event], bool] | None] | None = None
+
+    def __post_init__(self) -> None:
+        if self.agent is not None and self.prefix is not None:
+            raise Invalid("give either an agent or a prefix", metadata={"field": "prefix"})
+
+    def matches(self, event: Event) -> bool:
+        """Return whether the filter selects this event.
+
+        Events of contexts, teams, schemas and retention match only without agent and prefix. Events of writer ids and
+        payloads never match.
+        """
+        if isinstance(event, _NAMESPACE_EVENTS):
+            return event.namespace == self.namespace and self.agent is None and self.prefix is None
+        if isinstance(event, _UNWATCHED_EVENTS):
+            return False
+        target = event.target
+        if target.namespace != self.namespace:
+            return False
+        if self.agent is not None:
+            return target.agent == self.agent
+        return self.prefix is None or target.agent.startswith(self.prefix)
+
+
+class Batch(NamedTuple):
+    """Events in order, and the cursor after which to resume. A batch without events only advances the cursor."""
+
+    events: tuple[Event, ...]
+    cursor: int
 
 
 class EventHistory(Protocol):
@@ -77,7 +150,7 @@ class Feed:
         self._replay_limit_events = replay_limit_events
         self._max_subscribers = max_subscribers
         self._progress_s = progress_s
-        self._waiters = WaitingWatchers()
+        self._waiters = _WaitingWatchers()
         self._subscribers = 0
         self._closed = False
 
@@ -133,7 +206,7 @@ class Feed:
             now_s = asyncio.get_running_loop().time
             reported, report_s = cursor, now_s() + self._progress_s
             while True:
-                cursor = self._check(wanted, cursor)
+                cursor = self._resumable_cursor(wanted, cursor)
                 events, cursor = self._read_next(wanted, cursor)
                 caught_up = cursor >= self._ring.head
                 if not caught_up:
@@ -159,7 +232,7 @@ class Feed:
                 metadata={"limit": str(self._max_subscribers)},
             )
 
-    def _check(self, wanted: EventFilter, cursor: int) -> int:
+    def _resumable_cursor(self, wanted: EventFilter, cursor: int) -> int:
         """Return the cursor, or the oldest possible one if no event in between matches."""
         if self._closed:
             raise Unavailable("this node is stopping", reason=Reason.STOPPING)
@@ -202,10 +275,183 @@ class Feed:
             timer.cancel()
             self._waiters.remove(wanted, waiter)
 
-    def _time_out(self, waiter: Waiter) -> None:
+    def _time_out(self, waiter: _Waiter) -> None:
         """End a wait at the current head.
 
         `asyncio.wait_for` would cancel the waiter, and events published before the reader runs again would be missed.
         """
         if not waiter.done():
             waiter.set_result(self._ring.head)
+
+
+class EventRing:
+    """Events by position: the one at `position` is in slot `position % max_events`.
+
+    It has every event with a position in (`floor`, `head`], without gaps. When it reaches its limit of events or bytes,
+    the oldest are dropped. An event larger than the limit is not kept. A deleted checkpoint leaves an empty slot, so
+    that no watch gets it afterwards.
+    """
+
+    def __init__(self, position: int, max_events: int, max_bytes: int) -> None:
+        self._slots: list[Event | None] = [None] * max_events
+        self._sizes = [0] * max_events  # of the events in the slots
+        self._max_bytes = max_bytes
+        self._size_bytes = 0
+        self._floor = position
+        self._head = position
+
+    @property
+    def head(self) -> int:
+        """Position of the newest published event."""
+        return self._head
+
+    @property
+    def floor(self) -> int:
+        """Position after which all events are in the ring."""
+        return self._floor
+
+    @property
+    def size_bytes(self) -> int:
+        """Size of the events in the ring."""
+        return self._size_bytes
+
+    def extend(self, events: Sequence[Event], position: int) -> bool:
+        """Add events up to `position`. If they do not continue the ring without a gap, empty it and return False."""
+        if not self._leads_to(events, position):
+            self._drop_to(self._head)
+            self._floor = self._head = position
+            return False
+        slots, sizes, count = self._slots, self._sizes, len(self._slots)
+        for event in events:
+            slot, size_bytes = event.position % count, counted_bytes(event)
+            self._size_bytes += size_bytes - sizes[slot]
+            slots[slot], sizes[slot] = event, size_bytes
+            if type(event) is CheckpointDeletedEvent and event.taken > max(self._floor, event.position - count):
+                self._drop(event.taken)
+        self._floor, self._head = max(self._floor, position - count), position
+        while self._size_bytes > self._max_bytes:
+            self._drop_to(self._floor + 1)
+        return True
+
+    def clear(self) -> None:
+        """Drop all events."""
+        self._drop_to(self._head)
+
+    def after(self, cursor: int) -> Iterator[Event]:
+        """Yield the events after a cursor that is not before the floor. Stop iterating before the next `extend`."""
+        for position in range(cursor + 1, self._head + 1):
+            event = self._slots[position % len(self._slots)]
+            if event is not None:
+                yield event
+
+    def _leads_to(self, events: Sequence[Event], position: int) -> bool:
+        if len(events) != position - self._head:
+            return False
+        return [event.position for event in events] == list(range(self._head + 1, position + 1))
+
+    def _drop_to(self, floor: int) -> None:
+        for position in range(self._floor + 1, floor + 1):
+            self._drop(position)
+        self._floor = floor
+
+    def _drop(self, position: int) -> None:
+        slot = position % len(self._slots)
+        self._size_bytes -= self._sizes[slot]
+        self._slots[slot], self._sizes[slot] = None, 0
+
+
+class _WaitingWatchers:
+    """Waiters for one agent are indexed by its name, those for a prefix or an entire namespace by the namespace.
+
+    A waiter has seen all events before its wait, so none that matches exists until it is woken. It is woken with the
+    cursor at which to continue, or with `_SCAN_AGAIN`.
+    """
+
+    def __init__(self) -> None:
+        self._by_agent: dict[tuple[str, str], dict[_Waiter, None]] = {}  # dicts keep the order in which they are woken
+        self._by_namespace: dict[str, dict[_Waiter, str | None]] = {}
+
+    def add(self, wanted: EventFilter) -> _Waiter:
+        """Add a waiter, and return its future."""
+        waiter: _Waiter = asyncio.get_running_loop().create_future()
+        if wanted.agent is not None:
+            self._by_agent.setdefault((wanted.namespace, wanted.agent), {})[waiter] = None
+        else:
+            self._by_namespace.setdefault(wanted.namespace, {})[waiter] = wanted.prefix
+        return waiter
+
+    def remove(self, wanted: EventFilter, waiter: _Waiter) -> None:
+        """Remove a waiter, if it was not woken before."""
+        if wanted.agent is not None:
+            key = (wanted.namespace, wanted.agent)
+            waiting = self._by_agent.get(key, {})
+            waiting.pop(waiter, None)
+            if not waiting:
+                self._by_agent.pop(key, None)
+        else:
+            prefixes = self._by_namespace.get(wanted.namespace, {})
+            prefixes.pop(waiter, None)
+            if not prefixes:
+                self._by_namespace.pop(wanted.namespace, None)
+
+    def wake(self, events: Iterable[Event]) -> None:
+        """Wake the waiters that match one of these events, with the position before the first match."""
+        if not (self._by_agent or self._by_namespace):
+            return
+        for event in events:
+            if isinstance(event, _NAMESPACE_EVENTS):
+                self._wake_namespace(event.namespace, None, event.position)
+            elif not isinstance(event, _UNWATCHED_EVENTS):
+                namespace, agent = event.target.namespace, event.target.agent
+                _wake(self._by_agent.pop((namespace, agent), {}), event.position - 1)
+                self._wake_namespace(namespace, agent, event.position)
+
+    def _wake_namespace(self, namespace: str, agent: str | None, position: int) -> None:
+        """Wake the waiters for the entire namespace and, for an event of an agent, those with a prefix of its name."""
+        prefixes = self._by_namespace.get(namespace)
+        if prefixes:
+            woken = [waiter for waiter, prefix in prefixes.items() if _wants(prefix, agent)]
+            _wake(woken, position - 1)
+            for waiter in woken:
+                del prefixes[waiter]
+
+    def wake_all(self) -> None:
+        """Wake all waiters with `_SCAN_AGAIN`."""
+        for waiting in self._by_agent.values():
+            _wake(waiting, _SCAN_AGAIN)
+        for prefixes in self._by_namespace.values():
+            _wake(prefixes, _SCAN_AGAIN)
+        self._by_agent.clear()
+        self._by_namespace.clear()
+
+
+def _wants(prefix: str | None, agent: str | None) -> bool:
+    return prefix is None or (agent is not None and agent.startswith(prefix))
+
+
+def _wake(waiters: Iterable[_Waiter], position: int) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(position)
+
+
+def counted_bytes(event: Event) -> int:
+    """Return the size of an event as it counts for limits."""
+    return (len(event.raw) if type(event) is MutationEvent else event_bytes(event)) + _EVENT_OVERHEAD_BYTES
+
+
+def select_events(events: Iterable[Event], wanted: EventFilter, cursor: int) -> Batch:
+    """Return the matching events among the first of these, with the cursor after the last checked one."""
+    taken: list[Event] = []
+    left_bytes = BATCH_BYTES
+    is_visible = None if wanted.visible is None else wanted.visible()
+    for looked_at, event in enumerate(events):
+        if looked_at >= SCAN_EVENTS:
+            break
+        if wanted.matches(event) and (is_visible is None or is_visible(event)):
+            left_bytes -= counted_bytes(event)
+            if taken and (left_bytes < 0 or len(taken) >= BATCH_EVENTS):
+                break
+            taken.append(event)
+        cursor = event.position
+    return Batch(tuple(taken), cursor)

@@ -34,10 +34,11 @@ from tallystick_node.api.teams import TeamServicer
 from tallystick_node.backups.create import Backups, Sources
 from tallystick_node.backups.limits import BACKUP_STALL_S, BACKUPS_AT_ONCE
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.consensus.cluster_clock import ClusterClock
+from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.members import EFFECTS_ID_BYTES, Member, Members, from_proto
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
+from tallystick_node.consensus.sync_thread import TimedSyncs
 from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_FILE_NAME
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME, ClusterView, ContextRuntime
@@ -93,7 +94,6 @@ from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
 from tallystick_node.storage.errors import StorageError
-from tallystick_node.web.sync_times import TimedSyncs
 
 if TYPE_CHECKING:
     from grpc.aio import ServerInterceptor

@@ -12,7 +12,7 @@ from tallystick.v1 import cluster_pb2
 from tallystick_node.access.guard import Guard
 from tallystick_node.api.headers import NodePosition
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.consensus.cluster_clock import ClusterClock
+from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica import Replica, ReplicaStatus
 from tallystick_node.consensus.runner import Runner

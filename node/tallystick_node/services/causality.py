@@ -25,8 +25,7 @@ from tallystick_node.core.logs import DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.mutations import admit_observed
-from tallystick_node.feed.feed import Feed
-from tallystick_node.feed.filter import EventFilter
+from tallystick_node.feed.feed import EventFilter, Feed
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.causality import CausalityQueries, Found, QueriedMutation
 

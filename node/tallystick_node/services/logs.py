@@ -30,8 +30,7 @@ from tallystick_node.core.state_machine import Outcome
 from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.commands import encode_request
 from tallystick_node.encoding.mutations import admit_mutations
-from tallystick_node.feed.feed import Feed
-from tallystick_node.feed.filter import Batch, EventFilter
+from tallystick_node.feed.feed import Batch, EventFilter, Feed
 from tallystick_node.services import visible
 from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items, unwrap_outcome

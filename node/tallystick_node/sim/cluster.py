@@ -34,7 +34,7 @@ from typing import Final, Self, TypeVar
 from tallystick.testing.cluster_status import wait_caught_up
 from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
-from tallystick_node.consensus.cluster_time import JUMP_WAIT_S
+from tallystick_node.consensus.limits import JUMP_WAIT_S
 from tallystick_node.runtime.node import tuning_of
 from tallystick_node.sim.clients import START_S, Clients
 from tallystick_node.sim.host import UNIX_START_MS

@@ -4,10 +4,10 @@ OSError
 └── DiskFullError            no free space: retry once there is some
 StorageError
 ├── JournalDamagedError      the journal does not match its checksums, or is incomplete: the node refuses to start
-├── JournalBroken       a write or sync failed, or the journal is closed: open the journal again
+├── JournalFailedError       a write or sync failed, or the journal is closed: open the journal again
 ├── DatabaseDamagedError     the state database does not match its checksums: the node stops
 ├── DiskFailedError          the disk or the system refuses an operation, and no file is known to be damaged
-├── Quarantined         the node was taken out of service because its state differed from the other replicas
+├── QuarantinedError         the node was taken out of service because its state differed from the other replicas
 ├── BackupDamagedError       a backup file does not match its checksums: nothing is restored from it
 ├── UnknownFormatError       written by a newer version
 ├── WrongDataFolderError     the folder belongs to another cluster or node

@@ -18,11 +18,11 @@ from prometheus_client.registry import Collector
 from tallystick.errors import Reason, TallystickError
 from tallystick.v1 import cluster_pb2
 from tallystick_node.config.values import NodeConfig
+from tallystick_node.consensus.sync_thread import TimedSyncs
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.interfaces import Documents
 from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.core.contexts import ContextRecord
-from tallystick_node.web.sync_times import TimedSyncs
 
 DOCUMENTS: Final = 100
 """Maximum number of documents with metrics of their own."""

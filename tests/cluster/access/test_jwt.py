@@ -7,7 +7,7 @@ import pytest
 
 from tallystick import Denied, Unavailable, ops
 from tallystick.testing import eventually
-from tallystick_node.access.token_limits import JWT_LEEWAY_S
+from tallystick_node.access.limits import JWT_LEEWAY_S
 from tests.cluster.harness.access import AccessCluster, grant, make_certs
 from tests.cluster.harness.issuer import AUDIENCE, ISSUER, SigningKey, key_set, serve_keys
 

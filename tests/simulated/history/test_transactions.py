@@ -10,7 +10,7 @@ import pytest
 
 from tallystick import Client, Invalid, Mutation, Reason, Revision, Transacted, ops
 from tallystick.testing import SimCluster
-from tallystick_node.consensus.cluster_clock import ClusterClock
+from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import transactions
 from tallystick_node.core.state_machine import Tables

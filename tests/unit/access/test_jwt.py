@@ -14,12 +14,11 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from tallystick import Denied, Reason
 from tallystick.testing import eventually
-from tallystick_node.access import token_limits
+from tallystick_node.access import limits
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.authentication import Authenticator
 from tallystick_node.access.identity import Credentials
-from tallystick_node.access.jwt_keys import IssuerKeys, parse_keys
-from tallystick_node.access.jwt_verifier import JwtVerifier
+from tallystick_node.access.jwt_verifier import IssuerKeys, JwtVerifier, parse_keys
 from tallystick_node.access.rules import Rules
 from tallystick_node.access.tokens import make_token
 from tests.cluster.harness.access import make_certs
@@ -119,7 +118,7 @@ async def test_valid_tokens_and_their_groups(file):
 
 @pytest.mark.asyncio
 async def test_the_cache_is_bounded_and_ends_with_exp_and_with_the_key(file, monkeypatch):
-    monkeypatch.setattr(token_limits, "JWTS_IN_MEMORY", 3)
+    monkeypatch.setattr(limits, "JWTS_IN_MEMORY", 3)
     async with running(file) as node:
         for number in range(5):
             await node.identify(token := EC.sign(sub=str(number)))

@@ -13,7 +13,7 @@ import pytest
 
 from tallystick.errors import Denied, NoLeader, Reason, Undecided
 from tallystick.v1 import state_pb2
-from tallystick_node.access import guard_limits
+from tallystick_node.access import limits as guard_limits
 from tallystick_node.access.active_rules import RECHECK, ActiveRules, RevokedInGroupError, without_recheck
 from tallystick_node.access.guard import Admission, Guard
 from tallystick_node.access.identity import Credentials, Identity

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from tallystick.peer.v1.peer_pb2 import AppendEntries, AppendReply, RaftMessage
-from tallystick_node.consensus.cluster_clock import ClusterClock
+from tallystick_node.consensus.cluster_time import ClusterClock
 
 START_S = 1_800_000_000.0
 """The true time when it begins."""

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tallystick_node.consensus.cluster_clock import CLOCK_JUMP, CLOCK_SKEW, CLOCKS_DISAGREE
 from tallystick_node.consensus.cluster_time import (
-    CLOCKS_AGREE_S,
-    JUMP_WAIT_S,
-    READING_AGE_S,
-    ROUND_TRIP_S,
-    SLEW,
+    CLOCK_JUMP,
+    CLOCK_SKEW,
+    CLOCKS_DISAGREE,
     ClusterTime,
     Reading,
     agreed_offset,
 )
+from tallystick_node.consensus.limits import CLOCKS_AGREE_S, JUMP_WAIT_S, READING_AGE_S, ROUND_TRIP_S, SLEW
 from tests.unit.consensus.clock_cluster import DAY_S, ClockCluster
 
 NEAR_S = 0.05

@@ -11,8 +11,7 @@ from tallystick_node.core.contexts import ContextChange, ContextEvent, WriterIds
 from tallystick_node.core.logs import CheckpointEvent, DeletedEvent, MutationEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
-from tallystick_node.feed.feed import Feed
-from tallystick_node.feed.filter import Batch, EventFilter
+from tallystick_node.feed.feed import Batch, EventFilter, Feed
 
 DEADLINE_S = 20.0
 

@@ -10,16 +10,18 @@ import pytest
 from tallystick.errors import Compacted, Invalid, Overloaded, Reason, Unavailable
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.state_machine import Event
-from tallystick_node.feed.feed import MARK_AFTER_EVENTS, EventHistory, Feed
-from tallystick_node.feed.filter import (
+from tallystick_node.feed.feed import (
     BATCH_BYTES,
     BATCH_EVENTS,
+    MARK_AFTER_EVENTS,
     SCAN_EVENTS,
     EventFilter,
+    EventHistory,
+    EventRing,
+    Feed,
     counted_bytes,
     select_events,
 )
-from tallystick_node.feed.ring import EventRing
 from tallystick_node.storage.state.database import Database
 from tests.unit.feed.helpers import (
     DEADLINE_S,

@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from tallystick_node.core.state_machine import Event
-from tallystick_node.feed.feed import Feed
-from tallystick_node.feed.filter import BATCH_BYTES, BATCH_EVENTS, EventFilter, counted_bytes
+from tallystick_node.feed.feed import BATCH_BYTES, BATCH_EVENTS, EventFilter, Feed, counted_bytes
 from tests.unit.feed.helpers import DEADLINE_S, MemoryHistory, apply, checkpoint, context, deletion, mutation, writers
 
 AGENTS = ("a", "ab", "b")

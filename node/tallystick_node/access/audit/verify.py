@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from tallystick_node.access.audit import limits
 from tallystick_node.access.audit.files import file_name, numbered_files
 from tallystick_node.access.audit.lines import FORMAT, Head, hash_of, head_of, header_of
-from tallystick_node.access.audit.resume import is_torn
+from tallystick_node.access.audit.writer import is_torn
 
 _ATTEMPTS: Final = 3
 

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from tallystick._shield import shield
 from tallystick.errors import Denied, Reason, TallystickError
-from tallystick_node.access import guard_limits
+from tallystick_node.access import limits as guard_limits
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Requirement

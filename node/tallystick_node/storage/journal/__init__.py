@@ -1,1 +1,1 @@
-"""The Raft log on disk, in segments."""
+"""The Raft log on disk. `journal.py` keeps it in files (`segment.py`) of records, and `recovery.py` reads it back."""

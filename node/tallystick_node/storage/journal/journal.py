@@ -14,10 +14,12 @@
 
 from __future__ import annotations
 
+from collections import deque
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tallystick_node.storage.encryption.data_keys import DataKeys
+from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, JournalFailedError
 from tallystick_node.storage.files import FileSystem
 from tallystick_node.storage.journal.entry_index import EntryIndex
@@ -28,13 +30,13 @@ from tallystick_node.storage.journal.records import (
     BaseRecord,
     Entry,
     HardState,
+    Record,
     ResetRecord,
     decode,
     decode_header,
 )
 from tallystick_node.storage.journal.recovery import RecoveredJournal, recover_journal
-from tallystick_node.storage.journal.segment import SegmentInfo
-from tallystick_node.storage.journal.writer import Flush, JournalWriter, Written
+from tallystick_node.storage.journal.segment import ActiveSegment, SegmentInfo
 
 __all__ = ["Entry", "Flush", "HardState", "Journal"]
 
@@ -55,7 +57,7 @@ class Journal:
         torn_bytes_cut: size of the incomplete write that `open` removed.
     """
 
-    def __init__(self, files: FileSystem, replayed: RecoveredJournal, writer: JournalWriter, cache_bytes: int) -> None:
+    def __init__(self, files: FileSystem, replayed: RecoveredJournal, writer: _JournalWriter, cache_bytes: int) -> None:
         self._files = files
         self._writer = writer
         self._index = replayed.index
@@ -73,7 +75,7 @@ class Journal:
         self._cache_bytes = cache_bytes
         self._in_flight: Flush | None = None
         self._in_flight_count = 0  # the first entries of `_pending` that are in flight and not replaced
-        self._written: Written | None = None
+        self._written: _Written | None = None
         self._broken: str | None = None
 
     @classmethod
@@ -94,10 +96,10 @@ class Journal:
             KeysError: a segment is encrypted with none of `data_keys`. No file has changed.
             JournalDamagedError: the journal is damaged; names file and offset.
             UnknownFormatError: a newer version wrote it.
-            DiskFullError, JournalBroken, OSError: the disk refuses an operation.
+            DiskFullError, JournalFailedError, OSError: the disk refuses an operation.
         """
         replayed, active = recover_journal(files, folder, data_keys)
-        writer = JournalWriter(files, folder, active, segment_bytes, None if data_keys is None else data_keys.newest)
+        writer = _JournalWriter(files, folder, active, segment_bytes, None if data_keys is None else data_keys.newest)
         for path in replayed.void:
             writer.schedule_removal(path)
         return cls(files, replayed, writer, cache_bytes)
@@ -151,7 +153,7 @@ class Journal:
         Raises:
             IndexError: it would leave a gap, or replace a compacted entry.
             ValueError: the data is larger than 256 MiB.
-            JournalBroken: the journal can no longer be used.
+            JournalFailedError: the journal can no longer be used.
         """
         self._check()
         if len(data) > MAX_DATA_BYTES:
@@ -177,7 +179,7 @@ class Journal:
         The flush after it removes the older segments.
 
         Raises:
-            JournalBroken: the journal can no longer be used.
+            JournalFailedError: the journal can no longer be used.
         """
         self._check()
         self._pending.clear()
@@ -245,7 +247,7 @@ class Journal:
 
         Raises:
             RuntimeError: another flush is not finished.
-            JournalBroken: the journal can no longer be used.
+            JournalFailedError: the journal can no longer be used.
         """
         self._check()
         if self._in_flight is not None:
@@ -271,7 +273,7 @@ class Journal:
 
         Raises:
             DiskFullError: nothing was written; call again with the same flush once there is free space.
-            JournalBroken: the content of the disk is unknown. The journal can no longer be used.
+            JournalFailedError: the content of the disk is unknown. The journal can no longer be used.
         """
         self._check()
         if flush is not self._in_flight or self._written is not None:
@@ -309,7 +311,7 @@ class Journal:
 
         Raises:
             IndexError: `index` is after the last entry.
-            JournalBroken: the journal can no longer be used.
+            JournalFailedError: the journal can no longer be used.
         """
         self._check()
         if index > self.last_index:
@@ -348,7 +350,7 @@ class Journal:
             self._cache_drop(replaced)
         self._in_flight_count = min(self._in_flight_count, len(self._pending))
 
-    def _finish_restart(self, restart: ResetRecord, written: Written) -> None:
+    def _finish_restart(self, restart: ResetRecord, written: _Written) -> None:
         """Remove all other segments, which the one just written replaces, even if another restart is pending."""
         for sequence in [sequence for sequence in self._segments if sequence != written.segment.sequence]:
             self._writer.schedule_removal(self._segments.pop(sequence).path)
@@ -390,3 +392,106 @@ class Journal:
         if not isinstance(record, Entry):
             raise JournalDamagedError(segment.path, offset, "an entry is missing here")
         return record
+
+
+@dataclass(frozen=True, slots=True)
+class Flush:
+    """Data to write, without gaps between the entries."""
+
+    entries: tuple[Entry, ...]
+    hard_state: HardState
+    hard_state_changed: bool
+    term_before: int
+    """Term of the entry before the first of `entries`."""
+    restart: ResetRecord | None = None
+    """Set if the journal is reset; `entries` follow it."""
+    new_segment: BaseRecord | None = None
+    """Set if a new segment was requested; `entries` follow it."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Written:
+    """The segment that a flush was written to, and the offset of each entry."""
+
+    segment: SegmentInfo
+    offsets: tuple[int, ...]
+
+
+class _JournalWriter:
+    """Writes flushes, and creates and removes segments.
+
+    It works on the worker thread; `schedule_removal` and `has_scheduled_removals` are called on the event loop.
+    """
+
+    def __init__(
+        self, files: FileSystem, folder: Path, active: ActiveSegment, segment_bytes: int, data_key: DataKey | None
+    ) -> None:
+        self._files = files
+        self._folder = folder
+        self._active = active
+        self._segment_bytes = segment_bytes
+        self._data_key = data_key
+        cipher = active.info.cipher
+        self._has_other_key = data_key is not None and (cipher is None or cipher.data_key_id != data_key.stored.key_id)
+        self._begun_for: Flush | None = None  # the flush that began the active segment
+        self._scheduled_removals: deque[Path] = deque()  # one thread appends, the other removes: safe with a deque
+
+    @property
+    def has_scheduled_removals(self) -> bool:
+        """Whether there are segments to remove."""
+        return bool(self._scheduled_removals)
+
+    def schedule_removal(self, path: Path) -> None:
+        """Let the next `write` remove a segment. Call it for the oldest segment first, on any thread."""
+        self._scheduled_removals.append(path)
+
+    def write(self, flush: Flush) -> _Written:
+        """Write a flush to one segment, and sync it.
+
+        Raises:
+            DiskFullError: nothing was written; the same flush can be tried again.
+            JournalFailedError: the journal can no longer be used.
+        """
+        self._remove_scheduled()
+        # The hard state comes first, so that no entry has a higher term than the hard state before it.
+        records: list[Record] = [flush.hard_state] if flush.hard_state_changed else []
+        if flush is self._begun_for:  # retry after a full disk: its new segment exists already
+            records = []
+        elif (base := flush.restart or flush.new_segment) is not None:
+            self._start_segment(base, flush)
+            records = []
+        elif flush.entries and self._needs_segment(flush.entries[0].index):
+            self._start_segment(BaseRecord(flush.entries[0].index - 1, flush.term_before), flush)
+            records = []
+        skip = len(records)
+        records.extend(flush.entries)
+        offsets = self._active.append(records) if records else []
+        return _Written(self._active.info, tuple(offsets[skip:]))
+
+    def close(self) -> None:
+        """Close the file."""
+        self._active.close()
+
+    def _needs_segment(self, index: int) -> bool:
+        """Return whether the active segment is full, begins after this index, or lacks the newest data key."""
+        active = self._active.info
+        return active.size_bytes >= self._segment_bytes or index <= active.base_index or self._has_other_key
+
+    def _start_segment(self, base: BaseRecord | ResetRecord, flush: Flush) -> None:
+        sequence = self._active.info.sequence + 1
+        new = ActiveSegment.create(self._files, self._folder, sequence, base, flush.hard_state, self._data_key)
+        self._active.close()
+        self._active = new
+        self._has_other_key = False
+        self._begun_for = flush
+
+    def _remove_scheduled(self) -> None:
+        """Remove segments oldest first, and sync each removal, so that the rest is always a valid journal."""
+        while self._scheduled_removals:
+            path = self._scheduled_removals[0]
+            try:
+                self._files.remove(path)
+                self._files.sync_folder(self._folder)
+            except OSError as error:
+                raise JournalFailedError(f"removing {path} failed: {error}") from error
+            self._scheduled_removals.popleft()

@@ -20,7 +20,6 @@ from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.errors import JournalDamagedError, StorageError
 from tallystick_node.storage.files import FileSystem
 from tallystick_node.storage.journal.entry_index import EntryIndex
-from tallystick_node.storage.journal.record_cipher import RecordCipher
 from tallystick_node.storage.journal.records import (
     ALIGNMENT,
     HEADER,
@@ -30,6 +29,7 @@ from tallystick_node.storage.journal.records import (
     HardState,
     Header,
     Record,
+    RecordCipher,
     ResetRecord,
     decode,
     decode_header,

@@ -28,8 +28,7 @@ from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, D
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.errors import DiskFullError, JournalDamagedError, JournalFailedError, UnknownFormatError
 from tallystick_node.storage.files import AppendFile, FileSystem
-from tallystick_node.storage.journal.record_cipher import RecordCipher
-from tallystick_node.storage.journal.records import BaseRecord, HardState, Record, ResetRecord, encode
+from tallystick_node.storage.journal.records import BaseRecord, HardState, Record, RecordCipher, ResetRecord, encode
 
 FORMAT_VERSION: Final = 1
 RESTART_FORMAT_VERSION: Final = 2
