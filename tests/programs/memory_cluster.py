@@ -21,7 +21,7 @@ from tallystick._model import convert
 from tallystick._model.json import JSON, decode, encode
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, step_pb2
-from tallystick_node.sim.client_environment import SimEnvironment
+from tallystick_node.sim.clients import SimEnvironment
 from tallystick_node.sim.loop import SimLoop
 from tallystick_node.sim.network import CLIENTS, Network
 from tallystick_node.sim.trace import Trace

@@ -15,8 +15,7 @@ from tallystick.errors import Invalid
 from tallystick_node.core.json_values import JsonObject, JsonValue, canonical_json
 from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
-from tallystick_node.schemas.error_schema import error_schema
-from tallystick_node.schemas.validators import compile_document
+from tallystick_node.schemas.validators import compile_document, error_schema
 
 pytestmark = pytest.mark.slow
 

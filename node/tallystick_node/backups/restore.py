@@ -15,7 +15,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import hashlib
+import json
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -25,18 +29,21 @@ from typing import Final
 
 from tallystick_node.backups import file
 from tallystick_node.backups.access import KeptAccess, RestoredAccess, restored_document
-from tallystick_node.backups.data_folder import JOURNAL_NAME, cluster_of, copy_data
 from tallystick_node.backups.keys import RestoreKeys, restore_keys
+from tallystick_node.consensus.entries import UnreadableEntryError
 from tallystick_node.consensus.members import EFFECTS_ID_BYTES, FIRST_GROUP, Members, decode_members
 from tallystick_node.contexts.documents.database_copy import check_copy
+from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_NAME
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME as DOCUMENTS_FOLDER
 from tallystick_node.core.access import SetAccess
 from tallystick_node.core.contexts import AllocateWriters, StartEpoch, WriterIdsResult
+from tallystick_node.encoding.errors import WireError
+from tallystick_node.services.applier import apply_journal
 from tallystick_node.storage.encryption.conversion import store_keyring
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import convert_database, database_key, encrypted_databases
 from tallystick_node.storage.encryption.keyring import KEYRING_NAME, OLD_SUFFIX
-from tallystick_node.storage.errors import StorageError, WrongDataFolderError
+from tallystick_node.storage.errors import DataFolderInUseError, StorageError, WrongDataFolderError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import (
     IDENTITY_NAME,
@@ -48,14 +55,17 @@ from tallystick_node.storage.identity import (
 )
 from tallystick_node.storage.journal.conversion import convert_journal
 from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.storage.quarantine import check_not_quarantined
 from tallystick_node.storage.replaced_folder import is_of_audit
+from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.install import STATE_NAME
+from tallystick_node.storage.state.install import NEXT_NAME, STATE_NAME, finish_interrupted_install
 from tallystick_node.storage.state.leases import highest_epoch, save_epoch_floor
 from tallystick_node.storage.state.sql_schema import open_sql
 from tallystick_node.storage.state.verify import verify
 from tallystick_node.versions import NEWEST_VERSION
 
+JOURNAL_NAME: Final = "journal"
 UNFINISHED_NAME: Final = RESTORING_NAME
 NAMESPACE: Final = "default"
 ACTOR: Final = "restore"
@@ -73,6 +83,8 @@ _WRITERS_BEYOND: Final = 2**41
 _DOCUMENTS_PAGE: Final = 500
 _WRITERS_PER_GROUP: Final = 256
 """Distance between the writer ids of clusters restored from the same backup."""
+
+_DATABASE_SUFFIXES: Final = ("", "-wal")
 
 
 def writers_between(group: int) -> int:
@@ -162,7 +174,7 @@ def restore(
         WouldDecryptError: the source is encrypted, and `keys` is missing.
         OSError: the disk is full.
     """
-    old_cluster_id = cluster_of(source) if source.is_dir() else file.read_info(source).cluster_id
+    old_cluster_id = _cluster_of(source) if source.is_dir() else file.read_info(source).cluster_id
     if old_cluster_id == cluster_id:
         raise WrongDataFolderError(
             f"the backup is of cluster {cluster_id}: a restored cluster needs another id, or nodes of "
@@ -176,7 +188,7 @@ def restore(
         finished = False
         try:
             with encrypted_databases(making, keys.source):
-                _copy(source, making, keys.source)
+                _copy_source(source, making, keys.source)
                 restored = _prepare(source, making, restore_id, cluster_id, members, kept)
             _convert(making, keys)
             _move(making, folder)
@@ -205,9 +217,9 @@ def write_plain(source: Path, folder: Path, data_keys: DataKeys) -> Iterator[byt
     return file.write_backup(info, {path.name: path for path in _databases(folder)})
 
 
-def _copy(source: Path, making: Path, data_keys: DataKeys | None) -> None:
+def _copy_source(source: Path, making: Path, data_keys: DataKeys | None) -> None:
     if source.is_dir():
-        copy_data(source, making, data_keys)
+        _copy_data_folder(source, making, data_keys)
     else:
         file.unpack(source, making, None if data_keys is None else data_keys.newest)
 
@@ -347,3 +359,85 @@ def _move(making: Path, folder: Path) -> None:
             files.sync_folder(path)
         path.rename(folder / path.name)
     files.sync_folder(folder)
+
+
+def _cluster_of(source: Path) -> str:
+    """Return the cluster id of a node's data folder, or an empty string if the folder does not contain it.
+
+    Raises:
+        StorageError: it is not a data folder.
+    """
+    if not (source / JOURNAL_NAME).is_dir():
+        raise StorageError(f"{source} is neither a backup nor the data folder of a node")
+    try:
+        found: object = json.loads((source / IDENTITY_NAME).read_bytes())
+    except (FileNotFoundError, ValueError):
+        return ""
+    return str(found.get("cluster_id", "")) if isinstance(found, dict) else ""
+
+
+def _copy_data_folder(source: Path, folder: Path, data_keys: DataKeys | None) -> None:
+    """Copy state, journal and documents of a stopped node into an empty folder, and apply the journal to the state.
+
+    - The source is only read. Its lock is held meanwhile, so that the node cannot start.
+    - All journal entries are applied, because some of the last ones may have been acknowledged.
+
+    `folder` then has `state.db` and, if there are documents, `contexts.db`. They keep the source's `data_keys`, for
+    which the caller opens `encrypted_databases`.
+
+    Raises:
+        DataFolderInUseError: the node is running.
+        QuarantinedError: the folder was closed because its state differed from that of the other nodes.
+        StorageError: the folder is damaged or incomplete, or waits for a copy of the state from another node.
+    """
+    check_not_quarantined(source)
+    with _lock_source(source):
+        shutil.copytree(source / JOURNAL_NAME, folder / JOURNAL_NAME)
+        for name in (STATE_NAME, NEXT_NAME):
+            _copy_database(source / name, folder / name)
+        _copy_database(source / DOCUMENTS_FOLDER / DOCUMENTS_NAME, folder / DOCUMENTS_NAME)
+    if (folder / DOCUMENTS_NAME).exists():
+        with closing(SqliteConnection(folder / DOCUMENTS_NAME, busy_timeout_s=0)) as sql:
+            sql.rows("PRAGMA wal_checkpoint(TRUNCATE)")  # move the write-ahead log into the file
+    with closing(Journal.open(RealFiles(), folder / JOURNAL_NAME, data_keys=data_keys)) as journal:
+        finish_interrupted_install(folder, journal)
+        with closing(Database.open(folder / STATE_NAME)) as database:
+            _apply_journal(source, journal, database)
+            database.checkpoint()
+    shutil.rmtree(folder / JOURNAL_NAME)
+
+
+def _copy_database(source: Path, target: Path) -> None:
+    for part in _DATABASE_SUFFIXES:
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copyfile(f"{source}{part}", f"{target}{part}")
+
+
+@contextlib.contextmanager
+def _lock_source(source: Path) -> Iterator[None]:
+    """Hold the lock of a folder, which may be read-only."""
+    try:
+        lock_fd = os.open(source / LOCK_NAME, os.O_RDONLY)
+    except FileNotFoundError:  # a copy without the lock file
+        yield
+        return
+    try:
+        fcntl.flock(lock_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        yield
+    except BlockingIOError:
+        message = f"the node of {source} is running: stop it, or make a backup of it with `tallystick backup`"
+        raise DataFolderInUseError(message) from None
+    finally:
+        os.close(lock_fd)
+
+
+def _apply_journal(source: Path, journal: Journal, database: Database) -> None:
+    if not journal.base_index <= database.applied_index <= journal.last_index:
+        raise StorageError(
+            f"{source}: the state has applied entry {database.applied_index}, but the journal has "
+            f"entries {journal.first_index} to {journal.last_index}: use the folder of another node"
+        )
+    try:
+        apply_journal(database, journal, journal.last_index)
+    except (UnreadableEntryError, WireError) as error:
+        raise StorageError(f"{source}: {error}") from error

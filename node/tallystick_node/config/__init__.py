@@ -1,6 +1,6 @@
 """Configuration of a node, from command-line flags, environment variables and a TOML file.
 
-    values <- parsers <- settings <- environment <- loading
+    values <- parsers <- settings <- variable_checks <- loading
 
 The package imports only the standard library.
 """

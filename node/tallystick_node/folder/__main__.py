@@ -73,8 +73,7 @@ def _run(folder: Path, keys: StoreKeys) -> None:
     # The import takes most of the time until the node serves. It comes after the claim, so that of two nodes that start
     # on different machines, one sees the other's sign.
     from tallystick_node.cli import logs
-    from tallystick_node.folder.log_file import LogFile
-    from tallystick_node.folder.process import run
+    from tallystick_node.folder.process import LogFile, run
 
     log_file = LogFile(folder)
     log_file.open()

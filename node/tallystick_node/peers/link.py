@@ -35,9 +35,9 @@ from tallystick_node.peers.grpc_setup import (
 )
 from tallystick_node.peers.identity import LocalNode, PeerEncryption, not_encrypted, to_metadata, too_old
 from tallystick_node.peers.limits import HANDSHAKE_S
-from tallystick_node.peers.outgoing_tcp import OutgoingTCP, TCPDialler
 from tallystick_node.peers.refusals import describe, refusal_of
 from tallystick_node.peers.send_queue import MESSAGE_BYTES, SendQueue, join_messages
+from tallystick_node.peers.tcp import OutgoingTCP, TCPDialler
 
 _log: Final = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""All outgoing links of a node. Implements `Transport` for consensus.
+"""All outgoing links of a node, which are the `Transport` of consensus, and the nodes that they lead to.
 
 - A peer has one link at a time: a new one starts after the old one has ended, so that the receiver is notified in
   order.
@@ -9,15 +9,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from typing import Final, Protocol
 
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
-from tallystick_node.consensus.members import FIRST_VERSION
+from tallystick_node.consensus.members import FIRST_VERSION, Members
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import LinkCounters, Refusal
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode
 from tallystick_node.peers.link import PeerLink
+from tallystick_node.peers.servicer import PeerServicer
+
+STALLED_LOOKS: Final = 12
+"""Calls of `look_at_removals` after which the node of an uncommitted removal gets links again."""
 
 
 class PeerLinks:
@@ -164,3 +169,89 @@ async def _block_peer(link: PeerLink, before: set[asyncio.Task[None]]) -> None:
     if before:
         await asyncio.wait(before)
     await link.run()
+
+
+class _LinkTargets(Protocol):
+    """Outgoing links: `PeerLinks`, or those of the shared contexts."""
+
+    def update(self, members: Mapping[str, str]) -> None:
+        """Set the nodes to connect to, with their peer endpoints."""
+
+
+class PeerDirectory:
+    """Keeps the links in line with the known nodes.
+
+    These are the members in the log and, without a leader, also those that peers report. A node that was disconnected
+    while the members changed may know none of the current ones as such, nor the leader, and learns their addresses from
+    the first peer that accepts its link. Reported nodes do not count as members.
+
+    A removal that stays uncommitted may have been dropped by a newer leader, which may be the very node that it
+    removes. So that node gets links again after a while.
+
+    Args:
+        members: members in this node's log, or the configured ones.
+        has_leader: returns whether this node has a leader.
+        also: further links to the same nodes.
+    """
+
+    def __init__(
+        self,
+        members: Members,
+        links: _LinkTargets,
+        servicer: PeerServicer,
+        has_leader: Callable[[], bool],
+        *,
+        also: _LinkTargets | None = None,
+    ) -> None:
+        self._members = members
+        self._link_targets = links
+        self._servicer = servicer
+        self._also_notify = also
+        self._has_leader = has_leader
+        self._reported: dict[str, str] = {}
+        self._not_yet_removed: dict[str, str] = {}
+        self._looks = 0
+
+    @property
+    def endpoints(self) -> dict[str, str]:
+        """Peer endpoints by node id."""
+        known = {member.node_id: member.peer_endpoint for member in self._members.all}
+        return {**self._reported, **self._not_yet_removed, **known}
+
+    def update(self, members: Members) -> None:
+        """Set the members from the log. Reported nodes are forgotten once these change.
+
+        A node that starts gets the same members again after its first links, whose peers may have reported the leader.
+        """
+        if members.all != self._members.all:
+            self._reported = {}
+        self._members = members
+        self._update_targets()
+
+    def add_reported_members(self, members: Members) -> None:
+        """Connect to unknown nodes that a peer reports as members, if this node has no leader."""
+        reported = {
+            member.node_id: member.peer_endpoint
+            for member in members.all
+            if self._members.get(member.node_id) is None and member.peer_endpoint
+        }
+        if reported and reported != self._reported and not self._has_leader():
+            self._reported = reported
+            self._update_targets()
+
+    def look_at_removals(self, committed: Members) -> None:
+        """Connect to the nodes whose removal has long been uncommitted. Call it regularly."""
+        pending = {
+            each.node_id: each.peer_endpoint for each in committed.all if self._members.get(each.node_id) is None
+        }
+        self._looks = self._looks + 1 if pending else 0
+        stalled = pending if self._looks >= STALLED_LOOKS else {}
+        if stalled != self._not_yet_removed:
+            self._not_yet_removed = stalled
+            self._update_targets()
+
+    def _update_targets(self) -> None:
+        self._link_targets.update(self.endpoints)
+        self._servicer.update(list(self.endpoints))
+        if self._also_notify is not None:
+            self._also_notify.update(self.endpoints)

@@ -1,20 +1,42 @@
-"""The TLS of a running node: the credentials of its ports and links, and their reload."""
+"""The TLS of a running node: the credentials of its ports and links, their reload, and alarms for its certificates."""
 
 from __future__ import annotations
 
 import logging
 import ssl
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 import grpc
 
+from tallystick._pem import read_pem
 from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import ConfigError, TLSConfig
-from tallystick_node.peers.certificates import Certificates
 from tallystick_node.peers.grpc_setup import PeerCredentials, mutual_context, read_peer_credentials
+from tallystick_node.peers.identity import certificate_name
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
 
 log = logging.getLogger(__name__)
+
+EXPIRED: Final = "CERTIFICATE_EXPIRED"
+"""Alarm, followed by a colon and the setting: the certificate is expired or not valid yet."""
+
+_EXPIRES: Final = "CERTIFICATE_EXPIRES"
+"""Alarm, followed by a colon and the setting: the certificate expires soon."""
+
+UNNAMED: Final = "CERTIFICATE_UNNAMED"
+"""Alarm, followed by a colon and the setting: the certificate lacks the name that other nodes expect."""
+
+_SOON_MS: Final = 14 * 86_400_000
+"""Remaining time at which a certificate counts as expiring soon; a tenth of its lifetime, if that is shorter."""
 
 
 class NodeTLS:
@@ -64,3 +86,127 @@ class NodeTLS:
         if self._passed_self_test and (why := new.self_test(self._node_id)):
             raise ValueError(f"nodes that trust {files.peer_ca} would refuse {files.peer_cert}: {why}")
         return new
+
+
+@dataclass(frozen=True, slots=True)
+class _Certificate:
+    """A file with certificates.
+
+    Attributes:
+        begins_ms, ends_ms: validity of a complete chain, or of at least one CA.
+        lacks: missing name, or "".
+    """
+
+    setting: str
+    path: Path
+    begins_ms: int
+    ends_ms: int
+    lacks: str
+
+
+class Certificates:
+    """Alarms for the certificates of one node: expired, about to expire, or without the node's name.
+
+    A node reads its certificates at its start and on SIGHUP, so an alarm ends only with one of these.
+
+    Args:
+        tls: TLS settings of the node, or None.
+        has_peers: returns whether there are other nodes, which check the name.
+    """
+
+    def __init__(
+        self, node_id: str, tls: TLSConfig | None, unix_ms: Callable[[], int], has_peers: Callable[[], bool]
+    ) -> None:
+        self._all = [] if tls is None else list(_read_all(node_id, tls))
+        self._node_id = node_id
+        self._unix_ms = unix_ms
+        self._has_peers = has_peers
+        self._logged: frozenset[str] = frozenset()
+
+    @property
+    def ends_ms(self) -> Mapping[str, int]:
+        """The time at which each certificate expires, by setting."""
+        return {each.setting: each.ends_ms for each in self._all}
+
+    def alarms(self) -> Mapping[str, str]:
+        """Return the active alarms, each with its reason."""
+        now_ms, has_peers = self._unix_ms(), self._has_peers()
+        return {alarm: why for each in self._all for alarm, why in _alarms(each, now_ms, has_peers=has_peers)}
+
+    def load(self, tls: TLSConfig) -> list[_Certificate]:
+        """Read the files again, for `use`. Raises ValueError if one is not valid now, unless the old one wasn't."""
+        found, active = list(_read_all(self._node_id, tls)), self.alarms()
+        for each in found:
+            for alarm, why in _alarms(each, self._unix_ms(), has_peers=self._has_peers()):
+                if alarm not in active and not alarm.startswith(_EXPIRES):
+                    raise ValueError(why)
+        return found
+
+    def use(self, loaded: list[_Certificate]) -> None:
+        """Base the alarms on these certificates from now on."""
+        self._all = loaded
+
+    def log_new_alarms(self) -> None:
+        """Log each alarm when it begins."""
+        alarms = self.alarms()
+        for alarm in alarms.keys() - self._logged:
+            write = log.warning if alarm.startswith(_EXPIRES) else log.error
+            write(alarms[alarm], extra={"event": "certificate_alarm", "alarm": alarm})
+        self._logged = frozenset(alarms)
+
+
+def _alarms(each: _Certificate, now_ms: int, *, has_peers: bool) -> Iterator[tuple[str, str]]:
+    advice = "Install a new one, and send the node SIGHUP or restart it"
+    if now_ms >= each.ends_ms:
+        yield f"{EXPIRED}:{each.setting}", f"{each.path} expired on {_date(each.ends_ms)}. {advice}"
+    elif now_ms < each.begins_ms:
+        yield f"{EXPIRED}:{each.setting}", f"{each.path} is not valid before {_date(each.begins_ms)}. Check the clock"
+    elif now_ms >= each.ends_ms - min(_SOON_MS, (each.ends_ms - each.begins_ms) // 10):
+        yield f"{_EXPIRES}:{each.setting}", f"{each.path} expires on {_date(each.ends_ms)}. {advice}"
+    if each.lacks and has_peers:
+        why = f"{each.path} does not contain the name {each.lacks}, so other nodes refuse this one. {advice}"
+        yield f"{UNNAMED}:{each.setting}", why
+
+
+def _date(unix_ms: int) -> str:
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
+def _read_all(node_id: str, tls: TLSConfig) -> Iterator[_Certificate]:
+    """Yield each file once, under the first setting with its path."""
+    from cryptography import x509  # imported here, since only nodes with TLS need it
+
+    settings = {
+        "tls_ca": tls.ca, "tls_cert": tls.cert, "tls_peer_ca": tls.peer_ca, "tls_peer_cert": tls.peer_cert
+    }  # fmt: skip
+    seen: set[Path] = set()
+    for setting, path in settings.items():
+        if path in seen:
+            continue
+        seen.add(path)
+        try:
+            found = x509.load_pem_x509_certificates(read_pem(path))
+        except ValueError:  # gRPC reports the error
+            continue
+        begins = [_unix_ms(each.not_valid_before_utc) for each in found]
+        ends = [_unix_ms(each.not_valid_after_utc) for each in found]
+        if setting.endswith("_ca"):  # a single valid CA is enough
+            yield _Certificate(setting, path, min(begins), max(ends), "")
+        else:
+            name = certificate_name(node_id)
+            lacks = name if path == tls.peer_cert and name not in _names(found[0]) else ""
+            yield _Certificate(setting, path, max(begins), min(ends), lacks)
+
+
+def _unix_ms(time: datetime) -> int:
+    return int(time.timestamp() * 1000)
+
+
+def _names(certificate: x509.Certificate) -> list[str]:
+    from cryptography import x509
+
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    return names.get_values_for_type(x509.DNSName)

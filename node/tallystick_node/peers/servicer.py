@@ -1,11 +1,11 @@
 """Accept streams of other nodes, and pass their messages to consensus.
 
 - A peer has one stream. A newer one (of a higher incarnation, or a later one of the same) replaces it, and further
-  frames of the old one are ignored. `incarnations.py` decides which process of a peer is the newest.
+  frames of the old one are ignored. `streams.py` decides which process of a peer is the newest.
 - After `update`, messages of removed and replaced nodes are ignored.
 - An invalid frame ends its stream, and none of its messages is used.
 - A stream uses the memory of one frame and of gRPC's flow control window.
-- Frames can arrive over TCP instead of the stream: see `incoming_tcp.py`.
+- Frames can arrive over TCP instead of the stream: see `tcp.py`.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.counters import IncomingCounters, Refusal
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import LocalNode, PeerIdentity
-from tallystick_node.peers.incoming_tcp import FramesPort, IncomingTCP
 from tallystick_node.peers.member_logs import MemberLogs
 from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.send_queue import BadFrameError, FrameTooLargeError, split_frame
 from tallystick_node.peers.streams import Incarnations, Stream, Streams
+from tallystick_node.peers.tcp import FramesPort, IncomingTCP
 from tallystick_node.versions import NEWEST_VERSION
 
 _log: Final = logging.getLogger(__name__)

@@ -50,15 +50,14 @@ from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.host.interface import Host
 from tallystick_node.joining.empty_node import Start
 from tallystick_node.joining.running_node import AutoJoin
-from tallystick_node.peers.certificates import Certificates
-from tallystick_node.peers.directory import PeerDirectory
 from tallystick_node.peers.grpc_setup import configured_credentials
 from tallystick_node.peers.identity import LocalNode, PeerEncryption
-from tallystick_node.peers.incoming_tcp import FramesPort
 from tallystick_node.peers.limits import FRAME_BYTES
-from tallystick_node.peers.links import PeerLinks
+from tallystick_node.peers.links import PeerDirectory, PeerLinks
+from tallystick_node.peers.node_tls import Certificates
 from tallystick_node.peers.plain_members import PlainMembers
 from tallystick_node.peers.servicer import PeerServicer
+from tallystick_node.peers.tcp import FramesPort
 from tallystick_node.runtime.data_folder import DataFolder
 from tallystick_node.runtime.member_data import MemberData
 from tallystick_node.runtime.status import NodeStatus

@@ -12,10 +12,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sqlite3
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
+
+import orjson
 
 from tallystick_node.config.key_settings import tls_needed
 from tallystick_node.config.values import NodeConfig
@@ -27,8 +30,13 @@ from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.conversion import encrypt_folder, is_converted
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import encrypted_databases
-from tallystick_node.storage.encryption.folder import check_plain, check_unchanged, find_keyring
-from tallystick_node.storage.encryption.folder_files import JOURNAL_NAME, plain_leftovers
+from tallystick_node.storage.encryption.folder import (
+    JOURNAL_NAME,
+    check_plain,
+    check_unchanged,
+    find_keyring,
+    plain_leftovers,
+)
 from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
 from tallystick_node.storage.encryption.node_keys import NodeKeys
 from tallystick_node.storage.errors import (
@@ -37,10 +45,10 @@ from tallystick_node.storage.errors import (
     DiskFullError,
     StorageError,
     UnknownFormatError,
+    UnsuitableLibraryError,
 )
 from tallystick_node.storage.identity import Identity
 from tallystick_node.storage.journal.journal import Journal
-from tallystick_node.storage.libraries import check_libraries
 from tallystick_node.storage.limits import WAITING_COMMANDS
 from tallystick_node.storage.replaced_folder import move_replaced_data, replaced_data_id
 from tallystick_node.storage.state.database import Database
@@ -49,12 +57,15 @@ from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
-
 EncryptionState: TypeAlias = Literal["off", "on", "waits_for_upgrade", "waits_for_restart", "waits_for_disk_space"]
 _WAITING_REASONS: Final = {
     "waits_for_upgrade": "not all members run a version with encryption: upgrade them, then restart this node",
     "waits_for_disk_space": "the disk has no space for a copy of the largest file: free some, then restart this node",
 }
+
+_SQLITE: Final = (3, 37, 0)
+"""The first version with STRICT tables."""
+_NUMBERS: Final = ([1e16, 1e-5, 1e-7, 0.1, 5e-324], b"[1e+16,0.00001,1e-7,0.1,5e-324]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,3 +313,20 @@ def _apply_recorded(journal: Journal, database: Database) -> None:
         return
     with contextlib.suppress(DiskFullError):  # the node applies them once there is free space
         apply_journal(database, journal, entry.entry_index)
+
+
+def check_libraries() -> None:
+    """Check that SQLite has what the tables need, and that orjson writes numbers as before: states are compared by
+    their text.
+
+    Raises:
+        UnsuitableLibraryError: another version must be installed.
+    """
+    if sqlite3.sqlite_version_info < _SQLITE:
+        needed = ".".join(map(str, _SQLITE[:2]))
+        raise UnsuitableLibraryError(f"Python uses SQLite {sqlite3.sqlite_version}, but {needed} or newer is needed")
+    numbers, text = _NUMBERS
+    if orjson.dumps(numbers) != text:
+        raise UnsuitableLibraryError(
+            f"orjson {orjson.__version__} writes numbers in another way than other nodes: install version 3.13.0"
+        )

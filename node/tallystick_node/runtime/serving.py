@@ -7,16 +7,18 @@ import contextlib
 import gc
 import logging
 import signal
+import socket
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from datetime import UTC, datetime
 from typing import Final
 
 from tallystick.v1.maintenance_pb2 import CompactFilesResponse
+from tallystick_node.config.parsers import split_address
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.host.interface import Host
-from tallystick_node.host.ports import wait_for_port
 from tallystick_node.host.system import raise_open_files_limit
 from tallystick_node.joining.empty_node import StoppedWaitingError
 from tallystick_node.runtime.data_folder import PLAIN, prepare_encryption, root_cause
@@ -31,6 +33,10 @@ log = logging.getLogger(__name__)
 
 _GC_THRESHOLDS: Final = (50_000, 20, 100)
 """A node creates many objects but few reference cycles, so Python's default thresholds would waste time."""
+
+_PORT_WAIT_S: Final = 2.0
+"""Time for which a port may still be in use at startup."""
+_PORT_RETRY_S: Final = 0.1
 
 
 async def serve(
@@ -49,7 +55,7 @@ async def serve(
 
     Raises:
         StorageError: the data folder belongs to another node, is in use, is damaged, or needs another key.
-        PortInUse: another process listens on one of the addresses.
+        PortInUseError: another process listens on one of the addresses.
     """
     raise_open_files_limit()
     signals, runs_again, ended = _Signals(), True, threading.Event()
@@ -58,7 +64,7 @@ async def serve(
     others = (config.http_address, config.health_address, config.token_address)
     for address in (config.client_address, config.peer_address, *others, *frames):
         if address is not None and not address.endswith(":0") and not address.startswith("unix:"):  # port 0: any
-            await wait_for_port(address)
+            await _wait_for_port(address)
     compacted: dict[str, CompactFilesResponse] = {}
     if config.auto_join or master_keys is not None:
         signals.listen()
@@ -206,3 +212,38 @@ class _Signals:
         self.came.set()
         if self.node is not None:
             self.node.stop()
+
+
+class _PortInUseError(OSError):
+    """Another process listens on the address."""
+
+
+async def _wait_for_port(address: str) -> None:
+    """Return once the address can be bound. A previous process of this node may hold it for a moment.
+
+    This comes before gRPC binds it, whose error does not name the cause.
+
+    Raises:
+        PortInUseError: the address could not be bound in time.
+    """
+    deadline_s = time.monotonic() + _PORT_WAIT_S
+    while (error := _bind_error(address)) is not None:
+        if time.monotonic() >= deadline_s:
+            sentence = (
+                f"cannot listen on {address}: {error.strerror}; stop the program that uses it, or choose "
+                "another address"
+            )
+            raise _PortInUseError(error.errno, sentence) from error
+        await asyncio.sleep(_PORT_RETRY_S)
+
+
+def _bind_error(address: str) -> OSError | None:
+    host, port = split_address(address)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+        except OSError as error:
+            return error
+    return None

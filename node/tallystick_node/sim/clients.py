@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING, Final, cast
+
+import grpc
 
 from tallystick import Client, Consistency, NodeStatus, TallystickError
+from tallystick._rpc.environment import Transport
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import leader_of
 from tallystick.testing.history import History
 from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
-from tallystick_node.sim.client_environment import SimEnvironment
+from tallystick_node.sim.channel import SimChannel
 from tallystick_node.sim.faults import Faults
+from tallystick_node.sim.host import UNIX_START_MS
 from tallystick_node.sim.link_faults import OBSERVER
 from tallystick_node.sim.network import CLIENTS, Network
 from tallystick_node.sim.node import CLIENT_PORT, PEER_PORT
@@ -24,11 +28,15 @@ if TYPE_CHECKING:
     from tallystick.secrets.sources import SecretSource
     from tallystick.secrets.subject_keys import SubjectKeys
 
+
 START_S: Final = 30.0
 """Time in which a started node must answer, and a healthy cluster must have a leader. All times are virtual."""
 TIMEOUT_S: Final = 20.0
 """Default timeout of client calls."""
 _STATUS_S: Final = 1.0
+
+_NOWHERE: Final = "nowhere:1"
+"""An address without a listener."""
 
 
 class Clients(Faults):
@@ -214,3 +222,36 @@ class Clients(Faults):
         if len(digests) != 1:
             raise AssertionError(f"nodes differ at index {answers[0].applied_index}: {sorted(digests)}")
         return answers[0]
+
+
+class SimEnvironment:
+    """Implements `tallystick._rpc.environment.Environment`.
+
+    Args:
+        only: the one address that the client reaches; empty: all.
+    """
+
+    def __init__(self, network: Network, place: str, rng: random.Random, identity: str = "", only: str = "") -> None:
+        self._network = network
+        self._place = place
+        self._identity = identity
+        self._only = only
+        self.rng = rng
+        self.transport = Transport.TCP if place == CLIENTS else Transport.STREAM  # `SimTCP` serves no other place
+
+    def clock(self) -> float:
+        return self._network.loop.time()
+
+    def unix_ms(self) -> int:
+        return UNIX_START_MS + int(self._network.loop.time() * 1000)
+
+    def new_key(self) -> str:
+        return self.rng.randbytes(16).hex()
+
+    def open_channel(
+        self, address: str, credentials: grpc.ChannelCredentials | None, options: Sequence[tuple[str, int]]
+    ) -> grpc.aio.Channel:
+        del credentials
+        if self._only and address != self._only:
+            address = _NOWHERE
+        return cast("grpc.aio.Channel", SimChannel(self._network, self._place, address, options, self._identity))

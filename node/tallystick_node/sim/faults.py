@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import random
+import shutil
+import sqlite3
 from collections.abc import Callable, Collection, Sequence
+from contextlib import closing
 from pathlib import Path
+from typing import Final
 
 from tallystick.testing.node_machine import check_clock
+from tallystick_node.contexts.documents.sql_schema import FILE_NAME
 from tallystick_node.peers.identity import LogEnd
-from tallystick_node.sim import document_faults, lost_data
-from tallystick_node.sim.done import DONE, Done
+from tallystick_node.sim import lost_data
 from tallystick_node.sim.host import QUICK_SYNC_S, UNIX_START_MS
-from tallystick_node.sim.link_faults import LinkFaults
+from tallystick_node.sim.link_faults import DONE, Done, LinkFaults
 from tallystick_node.sim.node import SimNode
+
+_KEPT: Final = "kept"
+"""Name of the folder with the copy, next to that of the documents."""
+_COLUMNS: Final = (("updates", "data"), ("states", "state"), ("updates", "edit"), ("documents", "guid"))
 
 
 class Faults(LinkFaults):
@@ -172,21 +181,21 @@ class Faults(LinkFaults):
             ValueError: the node is running. This also applies to the methods below.
         """
         (node,) = self._known([node_id])
-        is_done = self._decay(node_id, "rot", lambda folder: bool(document_faults.rot(folder, node.machine.rng)))
+        is_done = self._decay(node_id, "rot", lambda folder: bool(_rot_documents(folder, node.machine.rng)))
         node.machine.are_documents_rotten = node.machine.are_documents_rotten or is_done
         return is_done
 
     def keep_documents(self, node_id: str) -> bool:
         """Copy the documents of a stopped node; return whether there were any."""
-        return self._decay(node_id, "keep", document_faults.keep)
+        return self._decay(node_id, "keep", _keep_documents)
 
     def bring_back_documents(self, node_id: str) -> bool:
         """Restore the documents from the copy; return whether there was one."""
-        return self._decay(node_id, "bring back", document_faults.bring_back)
+        return self._decay(node_id, "bring back", _bring_back_documents)
 
     def lose_documents(self, node_id: str) -> bool:
         """Remove the documents of a stopped node; return whether there were any."""
-        return self._decay(node_id, "lose", document_faults.lose)
+        return self._decay(node_id, "lose", _lose_documents)
 
     def _decay(self, node_id: str, what: str, happen: Callable[[Path], bool]) -> bool:
         (node,) = self._known([node_id])
@@ -220,3 +229,68 @@ class Faults(LinkFaults):
             if node_id not in self.nodes:
                 raise ValueError(f"{node_id!r} is none of {', '.join(self.nodes)}")
         return [self.nodes[node_id] for node_id in node_ids]
+
+
+# Faults in the stored documents of a stopped node. A bit is flipped in a row or anywhere in the file, which damages one
+# document, all, or nothing relevant. Old copies and losses are consistent, so no checksum of the database detects them.
+
+
+def _rot_documents(folder: Path, rng: random.Random) -> str:
+    """Flip a bit; return its position, or "" if there are no documents."""
+    path = folder / FILE_NAME
+    if not path.exists():
+        return ""
+    table, column = rng.choice(_COLUMNS)
+    if rng.random() < 0.5 and _rot_row(path, table, column, rng):
+        return f"{table}.{column}"
+    data = bytearray(path.read_bytes())
+    place = _flip(data, rng)
+    path.write_bytes(data)
+    return str(place)
+
+
+def _rot_row(path: Path, table: str, column: str, rng: random.Random) -> bool:
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        rows = connection.execute(
+            f"SELECT rowid, {column} FROM {table} WHERE length({column}) > 0 ORDER BY rowid"  # noqa: S608 - names of ours
+        ).fetchall()
+        if not rows:
+            return False
+        number, value = rng.choice(rows)
+        rotten = bytearray(value)
+        _flip(rotten, rng)
+        connection.execute(f"UPDATE {table} SET {column} = ? WHERE rowid = ?", (bytes(rotten), number))  # noqa: S608
+    return True
+
+
+def _flip(data: bytearray, rng: random.Random) -> int:
+    place = rng.randrange(len(data))
+    data[place] ^= 1 << rng.randrange(8)
+    return place
+
+
+def _keep_documents(folder: Path) -> bool:
+    """Copy the documents and replace the previous copy; return whether there were any."""
+    if not folder.exists():
+        return False
+    shutil.rmtree(folder.with_name(_KEPT), ignore_errors=True)
+    shutil.copytree(folder, folder.with_name(_KEPT))
+    return True
+
+
+def _bring_back_documents(folder: Path) -> bool:
+    """Restore the documents from the copy; return whether there was one."""
+    kept = folder.with_name(_KEPT)
+    if not kept.exists():
+        return False
+    shutil.rmtree(folder, ignore_errors=True)
+    kept.rename(folder)
+    return True
+
+
+def _lose_documents(folder: Path) -> bool:
+    """Remove the documents; return whether there were any."""
+    if not folder.exists():
+        return False
+    shutil.rmtree(folder)
+    return True

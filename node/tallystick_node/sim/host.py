@@ -23,8 +23,7 @@ from tallystick_node.contexts.documents.store import DocumentStore
 from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.host.interface import Options
 from tallystick_node.sim.channel import SimChannel
-from tallystick_node.sim.database import SimDatabase
-from tallystick_node.sim.disk import SimDisk, SimFiles
+from tallystick_node.sim.disk import SimDatabase, SimDisk, SimFiles
 from tallystick_node.sim.loop import SimLoop
 from tallystick_node.sim.network import Network
 from tallystick_node.sim.server import SimServer

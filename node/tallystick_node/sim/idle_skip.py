@@ -8,22 +8,47 @@
 
 Looking changes nothing: a run without a skipped stretch has the same trace as with skipping turned off.
 """
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
+import asyncio
 import bisect
 import math
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Any, Final, cast
 
-from tallystick_node.sim.idle_contacts import settled_contact_checks
-from tallystick_node.sim.idle_node import IdleNode, Periodic
-from tallystick_node.sim.idle_renewals import futile_renewals
-from tallystick_node.sim.idle_timers import SortedTimers, sort_timers, wakes_task
-from tallystick_node.sim.loop import Due
+from tallystick._rpc.calls import Calls
+from tallystick._rpc.endpoint import Endpoint
+from tallystick.contexts.leader_contact import Contact, LeaderContacts
+from tallystick.errors import TallystickError
+from tallystick.leases.lease import Lease
+from tallystick.leases.renewals import Renewals
+from tallystick_node.consensus.runner import Runner
+from tallystick_node.contexts.hub.hub import DocumentHub
+from tallystick_node.contexts.replication.anti_entropy import AntiEntropy
+from tallystick_node.contexts.replication.outgoing_stream import ContextLink
+from tallystick_node.contexts.services.epoch_compaction import StaleSealTask
+from tallystick_node.contexts.services.reconciler import ContextReconciler
+from tallystick_node.contexts.worker.supervisor import Supervisor
+from tallystick_node.core.types import LogRecord
+from tallystick_node.feed.feed import Feed
+from tallystick_node.peers.link import PeerLink
+from tallystick_node.runtime.member_data import MemberData
+from tallystick_node.runtime.node import Node
+from tallystick_node.services.lease_expiry import LeaseExpiryTask
+from tallystick_node.services.payload_collection import LOOK_EVERY_S, PayloadCollectionTask
+from tallystick_node.services.retention.plan import Plan, is_bounded
+from tallystick_node.services.retention.task import RetentionTask
+from tallystick_node.sim.channel import SimChannel
+from tallystick_node.sim.clients import SimEnvironment
+from tallystick_node.sim.host import QUICK_SYNC_S, SimHost, SimMachine
+from tallystick_node.sim.loop import Due, SimLoop, State
 from tallystick_node.sim.network import Network
 from tallystick_node.sim.node import SimNode
-from tallystick_node.sim.time_limit import TimeLimit
+from tallystick_node.sim.time_limit import TimeLimit, frames_of, is_in_simulation
 
 QUIET_S: Final = 6.0
 """Time without a change before a skip: longer than the interval of any regular check, and than three elections."""
@@ -39,6 +64,12 @@ _NEVER_S: Final = 1e9
 _LOOK_EVERY_S: Final = 0.5
 _LOOK_AGAIN_S: Final = 0.137
 """Pause after a look that met a message or a sync; it is out of step with the heartbeats."""
+
+_PAGE: Final = 200
+_SETTLED_MS: Final = 20
+"""Distance from the wall clock beyond which cluster time is still being corrected, a little with each heartbeat."""
+_MARGIN_MS: Final = 1000
+"""Allowance for corrections of cluster time."""
 
 
 class IdleSkipper:
@@ -57,7 +88,7 @@ class IdleSkipper:
         running = self._loop.look(self._quiet_nodes)
         if running is None:
             return _LOOK_EVERY_S
-        timers = sort_timers(self._loop, running, self._is_unreachable)
+        timers = _sort_timers(self._loop, running, self._is_unreachable)
         seconds, is_awaited = self._loop.look(lambda: self._stretch(running, timers))
         if seconds < _LOOK_EVERY_S:
             return _LOOK_AGAIN_S
@@ -86,11 +117,11 @@ class IdleSkipper:
         if len({node.machine.wall_offset_s for node in self._nodes.values()}) > 1:
             return False
         soon_s = self._loop.now_s + LONG_S
-        soon = {each for each in self._loop.timers() if each.when_s < soon_s and not each.process and wakes_task(each)}
+        soon = {each for each in self._loop.timers() if each.when_s < soon_s and not each.process and _wakes_task(each)}
         if soon:
-            soon -= futile_renewals(self._loop, self._is_unreachable).keys()
+            soon -= _futile_renewals(self._loop, self._is_unreachable).keys()
         if soon:
-            soon -= settled_contact_checks(self._loop, self._idle_nodes() or {}, self._is_unreachable)
+            soon -= _settled_contact_checks(self._loop, self._idle_nodes() or {}, self._is_unreachable)
         return not soon
 
     def _idle_nodes(self) -> dict[str, IdleNode] | None:
@@ -111,7 +142,7 @@ class IdleSkipper:
         is_cut = self._network.is_cut(place, target) or self._network.is_cut(target, place)
         return is_cut or node is None or not node.is_up or node.is_paused
 
-    def _stretch(self, running: Mapping[str, IdleNode], timers: SortedTimers) -> tuple[float, bool]:
+    def _stretch(self, running: Mapping[str, IdleNode], timers: _SortedTimers) -> tuple[float, bool]:
         """Return the time that can be skipped, and whether a timer or a lease is awaited, which extends the limit."""
         now_s, limit = self._loop.now_s, self._limit.timer
         assert limit is not None  # noqa: S101 - for the type
@@ -131,7 +162,9 @@ class IdleSkipper:
         runs_s = (_needed_run_s(task, timer.when_s - now_s, event_s) for timer, task in timers.periodic.items())
         return min([event_s, *runs_s]) - self._lead_in_s, is_awaited
 
-    def _skip(self, seconds: float, running: Mapping[str, IdleNode], timers: SortedTimers, *, is_awaited: bool) -> None:
+    def _skip(
+        self, seconds: float, running: Mapping[str, IdleNode], timers: _SortedTimers, *, is_awaited: bool
+    ) -> None:
         ends_s = self._loop.now_s + seconds
         moved: dict[Due, float] = {timer: timer.when_s + seconds for timer in timers.repeating}
         for timer, task in timers.periodic.items():
@@ -145,7 +178,7 @@ class IdleSkipper:
         self._loop.skip(seconds, moved)
 
 
-def _needed_run_s(task: Periodic, next_s: float, event_s: float) -> float:
+def _needed_run_s(task: _Periodic, next_s: float, event_s: float) -> float:
     """Return the time until the first run before an event that must be simulated; infinite if there is none."""
     if next_s > event_s:
         return math.inf
@@ -154,3 +187,303 @@ def _needed_run_s(task: Periodic, next_s: float, event_s: float) -> float:
         first = bisect.bisect_left(range(last), 1, key=lambda run: task.has_work(next_s + run * task.every_s))
         return next_s + first * task.every_s
     return next_s + last * task.every_s if task.is_reported else math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class _Periodic:
+    """Task that removes old data at long intervals.
+
+    Attributes:
+        has_work: whether a run in so many seconds would remove something. Once true, it is true for later times.
+        is_reported: whether the status shows the time of its last run.
+    """
+
+    every_s: float
+    has_work: Callable[[float], bool]
+    is_reported: bool = False
+
+
+class IdleNode:
+    """View of a running node.
+
+    It reads private attributes of the node's parts, so that they need no methods for the simulation.
+    """
+
+    def __init__(self, node: Node, host: SimHost, machine: SimMachine) -> None:
+        self._parts = node._parts
+        self._config = node._config
+        self._host = host
+        self._machine = machine
+
+    def progress(self) -> object:
+        """Return a value that changes when the node does more than exchange heartbeats."""
+        status, worker = self._parts.replica.status(), self._host.worker
+        return (
+            (self._host, status.term, status.leader_id, status.connected, self._parts.replica.accepts_writes),
+            (status.first_index, status.last_index, status.commit_index, status.applied_index),
+            (worker, worker.work_count) if worker is not None else None,
+        )
+
+    def is_idle(self) -> bool:
+        """Return whether it has no fault, caller or deadline that only its regular checks would notice."""
+        machine, worker, contexts = self._machine, self._host.worker, self._parts.contexts
+        if machine.is_stuck or machine.sync_s != QUICK_SYNC_S or machine.is_state_rotten:
+            return False
+        if worker is not None and (worker.stands or contexts.hub.worker_tasks.needs_full_scan):
+            return False
+        if self._parts.status.has_leader and abs(self._parts.time.offset_ms) > _SETTLED_MS:
+            return False
+        has_presence = any(document.states for document in contexts.hub.presence._documents.values())
+        return not (self._parts.runner._callers._waiting or contexts._seals._since_s or has_presence)
+
+    def next_expiry_s(self) -> float:
+        """Return the time until it ends a lease; infinite if it counts none."""
+        task = self._parts.lease_expiry
+        return min((counted.due_s for counted in task._counted.values()), default=math.inf) - task._now_s()
+
+    def retention(self) -> _Periodic:
+        """Return the task that applies retention policies."""
+        return _Periodic(self._config.retention_every_s, self._would_retain, self._parts.replica.raft.is_leader)
+
+    def payload_collection(self) -> _Periodic:
+        """Return the task that deletes unused payloads."""
+        return _Periodic(min(LOOK_EVERY_S, self._config.payload_grace_s / 4), self._would_collect)
+
+    def skip(self, seconds: float) -> None:
+        """Count time that was skipped: leases age, but the leader and its followers have missed no heartbeat."""
+        leases = self._parts.lease_expiry
+        leases._awake_s += seconds
+        leases._looked_s += seconds
+        if self._parts.status.has_leader:  # else the time since its last contact with a leader goes on growing
+            self._host.skipped_s += seconds
+
+    def _unix_ms_in(self, seconds: float) -> int:
+        return self._parts.time.unix_ms() + round(seconds * 1000) + _MARGIN_MS
+
+    def _would_collect(self, in_s: float) -> bool:
+        reads, after = self._parts.database.reads.payloads, ""
+        before_ms = max(0, self._unix_ms_in(in_s - self._config.payload_grace_s))
+        while self._parts.replica.raft.is_leader:
+            page = reads.usages(after, _PAGE)
+            if any(reads.is_collectable(usage.namespace, before_ms) for usage in page.items):
+                return True
+            if not page.more:
+                break
+            after = page.items[-1].namespace
+        return False
+
+    def _would_retain(self, in_s: float) -> bool:
+        if not self._parts.replica.raft.is_leader:
+            return False
+        reader, now_ms = self._parts._log_reader, self._unix_ms_in(in_s)
+        try:
+            return any(
+                _finish(reader.plan_log(log, record.policy, now_ms)).mutations
+                for record in reader.policies()
+                if is_bounded(record.policy)
+                for log in self._logs(record.namespace)
+            )
+        except TallystickError:  # the run itself must meet this error
+            return True
+
+    def _logs(self, namespace: str) -> Iterator[LogRecord]:
+        after = None
+        while True:
+            page = self._parts._log_reader.logs(namespace, "", after, _PAGE)
+            yield from page.items
+            if not page.more:
+                return
+            after = page.items[-1].target
+
+
+def _finish(planning: Coroutine[Any, None, Plan]) -> Plan:
+    """Run a coroutine that awaits only `asyncio.sleep(0)`."""
+    try:
+        while planning.send(None) is None:
+            pass
+    except StopIteration as end:
+        plan: Plan = end.value
+        return plan
+    raise AssertionError("planning a removal waited for something")
+
+
+# Timers are recognized by the code of the function that waits for them.
+
+_CHECKS: Final = frozenset(
+    function.__code__
+    for function in (
+        Runner._sleep,
+        Runner._fail_expired,
+        Node._checkpoints,
+        Node._look_around,
+        MemberData.run,
+        LeaseExpiryTask.run,
+        Feed._wait,
+        DocumentHub.run,
+        AntiEntropy.run,
+        ContextReconciler.run,
+        StaleSealTask.run,
+        Supervisor._until_end,
+    )
+)
+"""Functions that wait for a regular check, which finds nothing while `IdleNode.is_idle` holds and no lease is due."""
+
+_RECONNECTS: Final = frozenset(
+    function.__code__
+    for function in (PeerLink.run, PeerLink._wait_accepted, ContextLink.run, ContextLink._wait_accepted)
+)
+"""Functions that wait for the next attempt to reach a peer, or for its end."""
+
+_RENEWS: Final = Lease._renew_until_lost.__code__
+
+_PERIODIC: Final = {
+    RetentionTask._run.__code__: IdleNode.retention,
+    PayloadCollectionTask.run.__code__: IdleNode.payload_collection,
+}
+
+_SENDS: Final = Renewals._renew_together.__code__
+_RETRIES: Final = Calls._unary.__code__
+_CONNECTS: Final = Endpoint.connect.__code__
+
+_CHECKS_CONTACT: Final = LeaderContacts.until_better_node.__code__
+
+
+@dataclass(slots=True)
+class _SortedTimers:
+    """Timers of everything that runs. Those of paused and ended processes have no effect, and are left out.
+
+    Attributes:
+        repeating: have the same effect after the stretch as in it.
+        periodic: must keep their rhythm, and must run when they have work.
+        waking: wake a task, and must run on time.
+        renewals: the same for tasks that will renew a lease, for which no scenario waits.
+        futile: those of `repeating` that retry a renewal, each with the time at which it gives up.
+        others: must run on time too: messages, syncs, and checks for deadlines that may be obsolete.
+    """
+
+    repeating: list[Due] = field(default_factory=list)
+    periodic: dict[Due, _Periodic] = field(default_factory=dict)
+    waking: list[Due] = field(default_factory=list)
+    renewals: list[Due] = field(default_factory=list)
+    futile: dict[Due, float] = field(default_factory=dict)
+    others: list[Due] = field(default_factory=list)
+
+
+def _sort_timers(
+    loop: SimLoop, nodes: Mapping[str, IdleNode], is_unreachable: Callable[[str, str], bool]
+) -> _SortedTimers:
+    """Sort the loop's timers. `is_unreachable` tells whether connecting from one place to another must fail.
+
+    A timer that this module does not know ends the stretch. So a new timer in a node can make skipping rare, but not
+    wrong.
+    """
+    tasks = {getattr(task, "_fut_waiter", None): task for task in asyncio.all_tasks(loop)}
+    found = _SortedTimers(futile=_futile_renewals(loop, is_unreachable))
+    repeated = found.futile.keys() | _settled_contact_checks(loop, nodes, is_unreachable)
+    for timer in loop.timers():
+        process, owner = timer.process, getattr(timer.callback, "__self__", None)
+        if process is not None and process.state is not State.RUNS:
+            continue
+        if timer in repeated or (
+            isinstance(owner, SimChannel) and is_unreachable(owner._place, owner._address.rpartition(":")[0])
+        ):
+            found.repeating.append(timer)
+        elif (task := _task_woken_by(timer, tasks)) is None:
+            found.others.append(timer)
+        elif (frame := _frame_of(timer, task)) is None:
+            found.waking.append(timer)
+        elif process is None:
+            will_renew = frame.f_code is _RENEWS and not _is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
+            (found.renewals if will_renew else found.waking).append(timer)
+        elif frame.f_code in _PERIODIC:
+            found.periodic[timer] = _PERIODIC[frame.f_code](nodes[process.name])
+        elif frame.f_code in _CHECKS or (
+            frame.f_code in _RECONNECTS and is_unreachable(process.name, frame.f_locals["self"].peer_id)
+        ):
+            found.repeating.append(timer)
+        else:
+            found.waking.append(timer)
+    return found
+
+
+def _wakes_task(timer: Due) -> bool:
+    """Return whether it is the timer of a sleep or a timeout."""
+    return _is_timeout(timer) or (bool(timer.args) and isinstance(timer.args[0], asyncio.Future))
+
+
+def _task_woken_by(timer: Due, tasks: Mapping[object, asyncio.Task[Any]]) -> asyncio.Task[Any] | None:
+    owner = getattr(timer.callback, "__self__", None)
+    if isinstance(owner, asyncio.Timeout):
+        return getattr(owner, "_task", None)
+    futures = getattr(owner, "_waiters", ()) if isinstance(owner, asyncio.Event) else timer.args[:1]
+    return next((tasks.get(future) for future in futures if isinstance(future, asyncio.Future)), None)
+
+
+def _frame_of(timer: Due, task: asyncio.Task[Any]) -> FrameType | None:
+    """Return the innermost frame outside the simulation, or None for a timeout that another may have set."""
+    frames = [frame for frame in frames_of(task) if not is_in_simulation(frame)]
+    if not frames or (_is_timeout(timer) and frames[-1].f_code not in _RECONNECTS):
+        return None
+    return frames[-1]
+
+
+def _is_timeout(timer: Due) -> bool:
+    return isinstance(getattr(timer.callback, "__self__", None), asyncio.Timeout)
+
+
+def _is_cut_off(calls: Calls, is_unreachable: Callable[[str, str], bool]) -> bool:
+    """Return whether a client has no connection, and cannot open one."""
+    outside = calls.outside
+    if not isinstance(outside, SimEnvironment):
+        return False
+    for endpoint in calls.endpoints.all():
+        channel = cast("SimChannel | None", endpoint._channel)
+        address = endpoint.address if channel is None else channel._address
+        if endpoint.is_connected() or not is_unreachable(outside._place, address.rpartition(":")[0]):
+            return False
+    return True
+
+
+def _futile_renewals(loop: SimLoop, is_unreachable: Callable[[str, str], bool]) -> dict[Due, float]:
+    """Return the timers at which such renewals wait, each with the time at which its renewal gives up.
+
+    Their attempts fail alike until a fault ends or their time is over, and no node sees them. So they may be skipped.
+    """
+    deadlines_s: dict[object, float] = {}
+    for task in loop.tasks_outside_nodes():
+        if getattr(task.get_coro(), "cr_code", None) is not _SENDS:
+            continue
+        frames = frames_of(task)
+        retrying = next((frame.f_locals for frame in frames if frame.f_code is _RETRIES), None)
+        if retrying and frames[-1].f_code in (_RETRIES, _CONNECTS) and _is_cut_off(retrying["self"], is_unreachable):
+            deadlines_s[getattr(task, "_fut_waiter", task)] = retrying["retry"].deadline_s
+    return {
+        timer: deadline_s
+        for future, deadline_s in deadlines_s.items()
+        for timer in loop.timers()
+        if timer.args and timer.args[0] is future
+    }
+
+
+def _settled_contact_checks(
+    loop: SimLoop, nodes: Mapping[str, IdleNode], is_unreachable: Callable[[str, str], bool]
+) -> set[Due]:
+    """Return the timers of the checks after which the stream would stay at its node."""
+
+    def is_settled(contacts: LeaderContacts, endpoint: Endpoint) -> bool:
+        channel = cast("SimChannel | None", endpoint._channel)
+        if channel is None:
+            return False
+
+        name = channel._address.rpartition(":")[0]
+        is_served = name in nodes and not is_unreachable(channel._place, name) and nodes[name]._parts.status.has_leader
+        _, last = contacts._checked.get(endpoint, (0.0, None))
+        return len(contacts._calls.endpoints.all()) == 1 or is_served or last is Contact.NO_MAJORITY
+
+    sleeping = set()
+    for task in loop.tasks_outside_nodes():
+        frames = frames_of(task)
+        waiting = frames[-1].f_locals if frames and frames[-1].f_code is _CHECKS_CONTACT else None
+        if waiting is not None and is_settled(waiting["self"], waiting["endpoint"]):
+            sleeping.add(getattr(task, "_fut_waiter", task))
+    return {timer for timer in loop.timers() if timer.args and any(timer.args[0] is each for each in sleeping)}

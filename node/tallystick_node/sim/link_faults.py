@@ -6,15 +6,14 @@ fault of its place, which is "clients" or a node, is applied to them too.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import permutations, product
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from tallystick.testing.fail_next import FailNext
 from tallystick.testing.link_faults import Partitioned
 from tallystick.testing.timeline import Timeline
-from tallystick_node.sim.done import DONE, Done
 from tallystick_node.sim.network import CLIENTS, Network
 from tallystick_node.sim.node import SimNode
 from tallystick_node.sim.trace import Trace
@@ -243,3 +242,13 @@ class LinkFaults:
 
 def _text(groups: Sequence[Collection[str]]) -> str:
     return " | ".join(", ".join(group) for group in groups)
+
+
+class Done:
+    """Awaitable of something that has happened already. Awaiting it is optional, and lets no other task run."""
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from ()
+
+
+DONE: Final = Done()

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from tallystick._shield import shield
 from tallystick_node.storage.encryption.data_keys import FileKey
@@ -19,58 +18,12 @@ from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.install import EXPORT_PREFIX
 
 
-class SnapshotFile(Protocol):
-    """A copy of the state in a file that does not change."""
-
-    @property
-    def path(self) -> Path:
-        """Path of the file."""
-        ...
-
-    @property
-    def index(self) -> int:
-        """Index of the last applied entry."""
-        ...
-
-    @property
-    def term(self) -> int:
-        """Term of the last applied entry."""
-        ...
-
-    @property
-    def size_bytes(self) -> int:
-        """Size of the file."""
-        ...
-
-    @property
-    def key(self) -> FileKey | None:
-        """Key of the file, which opens no other; None if it is plain."""
-        ...
-
-
-class SnapshotSource(Protocol):
-    """Creates copies of the state, one at a time."""
-
-    @property
-    def is_encrypted(self) -> bool:
-        """Whether the copies are encrypted."""
-        ...
-
-    def open(self, reach_index: int) -> AbstractAsyncContextManager[SnapshotFile]:
-        """Create a consistent copy of the state on entering, and remove it on leaving or cancellation.
-
-        The copy may end before `reach_index`: then the caller cannot use it, and must check its `index`.
-
-        Raises:
-            DiskFullError: there is no space for a copy.
-            StorageError: the state cannot be copied at the moment.
-        """
-        ...
-
-
 @dataclass(frozen=True, slots=True)
-class Copy:
-    """Implements `SnapshotFile`."""
+class StateCopy:
+    """A copy of the state in a file that does not change. Entry `index` of `term` is the last one applied.
+
+    `key` opens this file and no other; it is None if the file is plain.
+    """
 
     path: Path
     index: int
@@ -80,7 +33,7 @@ class Copy:
 
 
 class SnapshotCopies:
-    """Implements `SnapshotSource` with the node's database.
+    """Creates copies of the node's database, one at a time.
 
     Args:
         on_damage: called when the database is damaged, or may be.
@@ -97,13 +50,17 @@ class SnapshotCopies:
         """Whether the copies are encrypted."""
         return keys_for(self._folder / EXPORT_PREFIX) is not None
 
-    def _copy(self, path: Path) -> Copy:
+    def _copy(self, path: Path) -> StateCopy:
         made = self._database.export(path)
-        return Copy(path, made.index, made.term, made.size_bytes, database_key(path) if self.is_encrypted else None)
+        return StateCopy(
+            path, made.index, made.term, made.size_bytes, database_key(path) if self.is_encrypted else None
+        )
 
     @asynccontextmanager
-    async def open(self, reach_index: int) -> AsyncIterator[Copy]:
-        """Create a copy. If the state ends before `reach_index`, yield its index without copying it.
+    async def open(self, reach_index: int) -> AsyncIterator[StateCopy]:
+        """Create a consistent copy on entering, and remove it on leaving or cancellation.
+
+        If the state ends before `reach_index`, nothing is copied, so the caller must check the `index` of the result.
 
         Raises:
             DiskFullError: there is no space for a copy.
@@ -114,7 +71,7 @@ class SnapshotCopies:
         """
         path = self._folder / f"{EXPORT_PREFIX}{next(self._numbers)}"
         if self._database.applied_index < reach_index:
-            yield Copy(path, self._database.applied_index, self._database.applied_term, 0)
+            yield StateCopy(path, self._database.applied_index, self._database.applied_term, 0)
             return
         with suppress(DiskFullError):  # then the copy ends at the last commit
             self._database.commit()

@@ -33,7 +33,7 @@ from tallystick_node.peers.limits import (
 )
 from tallystick_node.peers.refusals import PeerRefusedError, stopping
 from tallystick_node.snapshots.parts import PartEncoder
-from tallystick_node.snapshots.source import SnapshotFile, SnapshotSource
+from tallystick_node.snapshots.source import SnapshotCopies, StateCopy
 from tallystick_node.storage.errors import DiskFullError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles
 
@@ -66,7 +66,7 @@ class SnapshotServer:
     def __init__(
         self,
         admission: Admission,
-        source: SnapshotSource,
+        source: SnapshotCopies,
         *,
         copy_s: float = SNAPSHOT_COPY_S,
         stall_s: float = SNAPSHOT_STALL_S,
@@ -140,7 +140,7 @@ class SnapshotServer:
         finally:
             self._in_flight -= 1
 
-    async def _send(self, caller: PeerIdentity, file: SnapshotFile, context: _Context) -> PeerRefusedError | None:
+    async def _send(self, caller: PeerIdentity, file: StateCopy, context: _Context) -> PeerRefusedError | None:
         about = {"peer_id": caller.node_id, "index": file.index, "size_bytes": file.size_bytes}
         self.counters.begun += 1
         self._admission.refused_callers.accepted(caller.node_id)
@@ -164,7 +164,7 @@ class SnapshotServer:
         _log.info("sent a copy of the state to a peer", extra={"event": "snapshot_sent", **about})
         return None
 
-    async def _parts(self, file: SnapshotFile) -> AsyncGenerator[bytes, None]:
+    async def _parts(self, file: StateCopy) -> AsyncGenerator[bytes, None]:
         """Yield all encoded parts. Each is created on a thread, so that other tasks can run."""
         cutter, offset = PartEncoder(), 0
         yield cutter.head(file.index, file.term, file.size_bytes, file.key)

@@ -13,7 +13,7 @@ import asyncio
 import http
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -21,6 +21,7 @@ from weakref import WeakSet
 
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from websockets.asyncio.server import Server, ServerConnection, serve
+from websockets.datastructures import Headers
 from websockets.http11 import Request, Response
 from websockets.typing import Origin, Subprotocol
 
@@ -29,20 +30,18 @@ from tallystick.errors import Reason, TallystickError
 from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Principal
-from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX, Credentials
+from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX, Credentials, certificate_name
 from tallystick_node.access.needs import Need
 from tallystick_node.access.permissions import Kind
-from tallystick_node.access.rules import Right
+from tallystick_node.access.rules import Mode, Right
 from tallystick_node.config.parsers import split_address
 from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.contexts import limits
-from tallystick_node.contexts.yjs.connection import close_code, refuse
-from tallystick_node.contexts.yjs.messages import BadMessageError
+from tallystick_node.contexts.yjs.connection import close_code, refuse, serve_client
+from tallystick_node.contexts.yjs.messages import AwarenessState, BadMessageError
 from tallystick_node.contexts.yjs.refusals import RecentRefusals
-from tallystick_node.contexts.yjs.room import Rooms
-from tallystick_node.web.credentials import SUBPROTOCOL, name_in, take_token
-from tallystick_node.web.guarded_room import GuardedRoom
+from tallystick_node.contexts.yjs.room import Change, Room, Rooms
 
 log: Final = logging.getLogger(__name__)
 
@@ -60,6 +59,17 @@ _ACTOR_CHARS: Final = 200
 _PREFIX: Final = "/yjs/"
 _DENIED: Final = 4403
 _STATUSES: Final = {Reason.UNAUTHENTICATED: http.HTTPStatus.UNAUTHORIZED, Reason.DENIED: http.HTTPStatus.FORBIDDEN}
+
+_KNOWN_S: Final = 3.0
+"""Time for which a node waits for edits that a reader has from another node, before it takes them for the reader's."""
+
+_LOOK_EVERY_S: Final = 0.2
+_EMPTY: Final = b"\0\0"
+
+_SUBPROTOCOL: Final = "yjs"
+
+_OFFERED: Final = "Sec-WebSocket-Protocol"
+_BEARER: Final = "bearer."
 
 
 class _Connection(ServerConnection):
@@ -180,11 +190,11 @@ class WebServer:
 
     def _credentials(self, connection: ServerConnection, request: Request) -> Credentials:
         """Tokens count only over TLS, and only where they are in use: a proxy may pass on a header of its own."""
-        certificate, token = _certificate(connection), take_token(request.headers)
+        certificate, token = _certificate(connection), _take_token(request.headers)
         if certificate is None:
             return Credentials()
         has_tokens = self._admits_tokens or self._guard.active.has_document
-        return Credentials(name_in(certificate), token if has_tokens else None, needs_token=not certificate)
+        return Credentials(_name_in(certificate), token if has_tokens else None, needs_token=not certificate)
 
     def _opening(self, caller: Principal, room_name: tuple[str, str]) -> Admission:
         return self._guard.call(caller, "Yjs", [Need(Right.READ, *room_name, Kind.CONTEXT)])
@@ -216,7 +226,7 @@ class WebServer:
             call.open()
             RECHECK.set(call.recheck)
             async with self._rooms.open(*room_name, _author(socket, request), _peer(socket)) as room:
-                await GuardedRoom(room, caller, call, Need(Right.WRITE, *room_name, Kind.CONTEXT)).serve(socket)
+                await _GuardedRoom(room, caller, call, Need(Right.WRITE, *room_name, Kind.CONTEXT)).serve(socket)
             result = OK
         except (TallystickError, BadMessageError) as error:
             reason = error.reason if isinstance(error, TallystickError) else Reason.INVALID_REQUEST
@@ -227,6 +237,88 @@ class WebServer:
         finally:
             call.end(result)
             self.connections -= 1
+
+
+class _GuardedRoom:
+    """A `Room` whose edits need the right `write`.
+
+    Each Yjs client sends what it has when it connects. A reader's update is dropped if the document has all of it.
+    """
+
+    def __init__(self, room: Room, caller: Principal, call: Admission, write: Need) -> None:
+        self._room = room
+        self._caller = caller
+        self._call = call
+        self._write = (write,)
+        self._has_written = False
+        self.state_vector = room.state_vector
+        self.contains = room.contains
+
+    async def serve(self, socket: ServerConnection) -> None:
+        """Do as `serve_client`, and raise `Denied` as soon as the access is revoked or the token expires."""
+        revoked = asyncio.create_task(self._call.revoked())
+        serving = asyncio.create_task(serve_client(socket, self))
+        serving.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
+        try:
+            await asyncio.wait((serving, revoked), return_when=asyncio.FIRST_COMPLETED)
+            if not serving.done():
+                raise revoked.result()
+            serving.result()
+        finally:
+            revoked.cancel()
+            serving.cancel()
+            await asyncio.wait((serving, revoked))
+
+    async def merge(self, updates: Sequence[bytes]) -> bool:
+        """Merge updates; see `Room`. Raises `Denied` if one has an edit that the client may not make."""
+        edits = []
+        for update in updates:
+            if not await self._is_no_edit(update):
+                await self._call.admit_more(self._write)
+                self._has_written = True
+                edits.append(update)
+        return await self._room.merge(edits)
+
+    async def _is_no_edit(self, update: bytes) -> bool:
+        mode = self._caller.guard.active.rules.mode
+        if update == _EMPTY:
+            return True
+        if self._has_written or mode is Mode.OFF:
+            return False
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + (_KNOWN_S if mode is Mode.ENFORCE else 0)  # a dry run must not delay edits
+        while self._caller.refusal(self._write) is not None:
+            if await self._room.contains(update):
+                return True
+            if loop.time() >= until_s:
+                break
+            await asyncio.sleep(_LOOK_EVERY_S)
+        return False
+
+    async def diff(self, state_vector: bytes) -> bytes:
+        """Return the edits that a state vector lacks as one update."""
+        update = await self._room.diff(state_vector)
+        self._before_sending()
+        return update
+
+    async def changes(self) -> AsyncIterator[Change]:
+        """Yield edits and presence changes of other clients; see `Room`."""
+        async for change in self._room.changes():
+            self._before_sending()
+            yield change
+
+    def present(self, states: Sequence[AwarenessState]) -> None:
+        """Set the presence of this client, which a reader may do too."""
+        self._room.present(states)
+
+    def presences(self) -> Sequence[AwarenessState]:
+        """Return the presence of all clients of the document."""
+        return self._room.presences()
+
+    def _before_sending(self) -> None:
+        self._call.recheck()  # the task that waits for a revocation may not have run yet
+        if self._call.stream is not None:
+            self._call.stream.sent += 1
 
 
 async def _refusal(connection: ServerConnection, call: Admission) -> Response | None:
@@ -245,7 +337,7 @@ async def _refusal(connection: ServerConnection, call: Admission) -> Response | 
 
 def _select_subprotocol(_connection: ServerConnection, offered: Sequence[Subprotocol]) -> Subprotocol | None:
     """Browsers fail unless one of their subprotocols is echoed; stock clients offer none."""
-    return Subprotocol(SUBPROTOCOL) if SUBPROTOCOL in offered else None
+    return Subprotocol(_SUBPROTOCOL) if _SUBPROTOCOL in offered else None
 
 
 def room_of(path: str) -> tuple[str, str] | None:
@@ -325,3 +417,26 @@ def _ssl(tls: TLSConfig, *, needs_certificate: bool) -> ssl.SSLContext:
     load_pem(context, tls.ca, tls.cert, tls.key)
     context.verify_mode = ssl.CERT_REQUIRED if needs_certificate else ssl.CERT_OPTIONAL
     return context
+
+
+def _take_token(headers: Headers) -> str | None:
+    """Return the token, and remove it from the subprotocols: errors of the handshake would quote it."""
+    offered = [name.strip() for value in headers.get_all(_OFFERED) for name in value.split(",")]
+    if tokens := [name.removeprefix(_BEARER) for name in offered if name.startswith(_BEARER)]:
+        del headers[_OFFERED]
+        if _SUBPROTOCOL in offered:
+            headers[_OFFERED] = _SUBPROTOCOL
+        return tokens[0]
+    for value in headers.get_all("Authorization"):
+        scheme, _, token = value.partition(" ")
+        if scheme.lower() == "bearer":
+            return token.strip()
+    return None
+
+
+def _name_in(certificate: dict[str, Any]) -> str:
+    """Return the identity in a result of `ssl.SSLObject.getpeercert`, or an empty text."""
+    return certificate_name(
+        (name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS"),
+        (value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"),
+    )

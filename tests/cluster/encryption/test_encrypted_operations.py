@@ -12,7 +12,7 @@ import pytest
 
 from tallystick import NotFound, RetentionPolicy, TallystickError, ops
 from tallystick.testing.wait import eventually
-from tallystick_node.storage.encryption.folder_files import key_ids_of_files
+from tallystick_node.storage.encryption.folder import key_ids_of_files
 from tests.cluster.encryption.test_encrypted_backups import cli
 from tests.cluster.harness.backup import restore_words
 from tests.cluster.harness.encryption import make_keys, set_keys

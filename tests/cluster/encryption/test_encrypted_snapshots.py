@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallystick import Consistency, ops
-from tallystick_node.storage.encryption.folder_files import key_ids_of_files
+from tallystick_node.storage.encryption.folder import key_ids_of_files
 from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.encryption import make_keys
 from tests.cluster.harness.planted import files_with, new_secret

@@ -12,7 +12,7 @@ from tallystick import Consistency, LeaseChange, LeaseEvent, RetentionPolicy, Ta
 from tallystick.history import beginning
 from tallystick.testing import SimCluster
 from tallystick.v1.context_pb2 import PresenceState
-from tallystick_node.sim.idle_renewals import is_cut_off
+from tallystick_node.sim.idle_skip import is_cut_off
 from tests.simulated.payloads.test_payload_retention import is_there
 from tests.simulated.runs.test_leases import freeze
 

@@ -11,8 +11,7 @@ import pytest
 
 from tallystick.testing import Deadlock, RealIOError, SimCluster
 from tallystick_node.sim.loop import SimLoop
-from tallystick_node.sim.time_limit import TimeLimit
-from tallystick_node.sim.waiting import TASKS_SHOWN
+from tallystick_node.sim.time_limit import TASKS_SHOWN, TimeLimit
 
 
 async def never_answered():

@@ -21,12 +21,12 @@ from tallystick.peer.v1.peer_pb2 import AppendEntries, LogEntry, RaftMessage, Vo
 from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, PeerCredentials, read_peer_credentials
 from tallystick_node.peers.identity import LocalNode, certificate_name
-from tallystick_node.peers.incoming_tcp import FramesPort
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.links import PeerLinks
 from tallystick_node.peers.servicer import PeerServicer
+from tallystick_node.peers.tcp import FramesPort
 from tallystick_node.runtime.real_host import RealHost
-from tallystick_node.snapshots.source import SnapshotSource
+from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
 
 DEADLINE_S = 20.0
@@ -117,7 +117,7 @@ async def serving(
     port: int = 0,
     credentials: PeerCredentials | None = None,
     member_ids: tuple[str, ...] = ("a", "b", "c"),
-    source: SnapshotSource | None = None,
+    source: SnapshotCopies | None = None,
     stall_s: float = DEADLINE_S,
     copy_s: float = DEADLINE_S,
     version: Callable[[], int] = lambda: 1,

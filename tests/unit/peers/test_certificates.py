@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tallystick_node.config.values import TLSConfig
-from tallystick_node.peers.certificates import Certificates
+from tallystick_node.peers.node_tls import Certificates
 
 BEGINS = datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC)
 DAY_MS = 86_400_000

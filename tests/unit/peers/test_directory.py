@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.peers.directory import STALLED_LOOKS, PeerDirectory
+from tallystick_node.peers.links import STALLED_LOOKS, PeerDirectory
 
 
 class Told:

@@ -15,11 +15,11 @@ from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus, RaftMessage
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import CHANNEL_OPTIONS, PeerCredentials, name_override, peer_credentials
 from tallystick_node.peers.identity import PEER_VERSION, PeerIdentity
-from tallystick_node.peers.incoming_tcp import IncomingTCP
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.refusals import DETAILS_KEY, PeerRefusedError
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.peers.streams import Stream
+from tallystick_node.peers.tcp import IncomingTCP
 from tests.unit.peers.helpers import (
     CLUSTER_ID,
     DEADLINE_S,

@@ -15,15 +15,14 @@ import pytest
 from tallystick._rpc.frames import FrameConnection, open_frames
 from tallystick.peer.v1.peer_pb2 import Frame, LinkStatus
 from tallystick_node.host import frame_server
-from tallystick_node.peers import outgoing_tcp
+from tallystick_node.peers import tcp
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import certificate_name
-from tallystick_node.peers.incoming_tcp import IncomingTCP
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.link import PeerLink
-from tallystick_node.peers.outgoing_tcp import address_of
 from tallystick_node.peers.send_queue import SendQueue
+from tallystick_node.peers.tcp import IncomingTCP, address_of
 from tallystick_node.runtime.real_host import RealHost
 from tests.unit.peers.helpers import (
     DEADLINE_S,
@@ -137,7 +136,7 @@ async def test_a_bad_frame_is_refused_by_name() -> None:
 
 @pytest.mark.parametrize("port", ["closed", "silent", "another service"])
 async def test_where_tcp_is_not_to_be_had_messages_go_over_grpc(port: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outgoing_tcp, "TCP_CONNECT_S", 0.2)
+    monkeypatch.setattr(tcp, "TCP_CONNECT_S", 0.2)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if port == "another service":

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick_node.sim.database import SimDatabase
-from tallystick_node.sim.disk import SECTOR_BYTES, SimFiles
+from tallystick_node.sim.disk import SECTOR_BYTES, SimDatabase, SimFiles
 from tallystick_node.storage.errors import DiskFullError, JournalDamagedError, UnknownFormatError
 from tallystick_node.storage.journal.journal import Journal
 

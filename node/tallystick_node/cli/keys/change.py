@@ -16,8 +16,13 @@ from tallystick_node.cli.keys.file_keys import store_key
 from tallystick_node.cli.keys.options import data_folder, folder_argument, key_options, recovery_key
 from tallystick_node.storage.encryption.conversion import decrypt_folder, rotate_folder, store_keyring
 from tallystick_node.storage.encryption.errors import NoKeyError
-from tallystick_node.storage.encryption.folder import check_unchanged, find_keyring, open_keyring
-from tallystick_node.storage.encryption.folder_files import JOURNAL_NAME, replaced_folders
+from tallystick_node.storage.encryption.folder import (
+    JOURNAL_NAME,
+    check_unchanged,
+    find_keyring,
+    open_keyring,
+    replaced_folders,
+)
 from tallystick_node.storage.encryption.keyring import KEYRING_NAME, Keyring, read_keyring, write_keyring
 from tallystick_node.storage.encryption.master_keys import MasterKey
 from tallystick_node.storage.encryption.node_keys import MasterKeys

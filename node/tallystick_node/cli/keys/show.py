@@ -13,8 +13,13 @@ from tallystick_node.cli.keys.options import data_folder, folder_argument
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.storage_access import storage_failures
 from tallystick_node.storage.encryption.conversion import is_converted
-from tallystick_node.storage.encryption.folder import check_files, find_keyring
-from tallystick_node.storage.encryption.folder_files import key_ids_of_files, plain_kept_files, plain_leftovers
+from tallystick_node.storage.encryption.folder import (
+    check_files,
+    find_keyring,
+    key_ids_of_files,
+    plain_kept_files,
+    plain_leftovers,
+)
 from tallystick_node.storage.replaced_folder import is_of_audit
 
 

@@ -31,8 +31,8 @@ from tallystick_node.contexts.replication.receiver import ReceiverCounters, Rece
 from tallystick_node.contexts.replication.servicer import ContextServicer
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences
 from tallystick_node.peers.grpc_setup import PeerCredentials, open_channel
-from tallystick_node.peers.outgoing_tcp import TCPDialler
 from tallystick_node.peers.servicer import PeerServicer
+from tallystick_node.peers.tcp import TCPDialler
 
 
 class _Peer:

@@ -31,8 +31,8 @@ from tallystick_node.host.interface import Host
 from tallystick_node.peers.grpc_setup import BACKOFF_MAX_S, CONTEXT_LINK_METHOD, PEER_SERVICE, Backoff
 from tallystick_node.peers.identity import LocalNode, to_metadata
 from tallystick_node.peers.limits import HANDSHAKE_S
-from tallystick_node.peers.outgoing_tcp import OutgoingTCP, TCPDialler
 from tallystick_node.peers.refusals import describe
+from tallystick_node.peers.tcp import OutgoingTCP, TCPDialler
 
 _log: Final = logging.getLogger(__name__)
 

@@ -34,11 +34,11 @@ from tallystick_node.contexts.services.document_comparison import Compare
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import COMPARE_METHOD, CONTEXT_LINK_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import LocalNode, PeerIdentity
-from tallystick_node.peers.incoming_tcp import IncomingTCP
 from tallystick_node.peers.refusals import PeerRefusedError
 from tallystick_node.peers.send_queue import BadFrameError
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.peers.streams import Stream, Streams
+from tallystick_node.peers.tcp import IncomingTCP
 
 _log: Final = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys
 from tallystick_node.storage.encryption.databases import convert_databases
-from tallystick_node.storage.encryption.folder_files import JOURNAL_NAME, key_ids_of_files
+from tallystick_node.storage.encryption.folder import JOURNAL_NAME, key_ids_of_files
 from tallystick_node.storage.encryption.keyring import KEYRING_NAME, OLD_SUFFIX, Keyring, write_keyring
 from tallystick_node.storage.encryption.limits import DATA_KEYS
 from tallystick_node.storage.encryption.master_keys import MasterKey

@@ -11,8 +11,7 @@ from tallystick_node.storage.encryption.conversion import has_copy_of_keyring, s
 from tallystick_node.storage.encryption.database_keys import check_sqlcipher
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.folder import check_files, check_unchanged, find_keyring
-from tallystick_node.storage.encryption.key_services.pkcs11_token import Pkcs11Key
-from tallystick_node.storage.encryption.key_services.refused_pins import RefusedPins
+from tallystick_node.storage.encryption.key_services.pkcs11_token import Pkcs11Key, RefusedPins
 from tallystick_node.storage.encryption.key_services.vault_transit import VaultTransitKey
 from tallystick_node.storage.encryption.keyring import Keyring, StoredKeyring
 from tallystick_node.storage.encryption.master_keys import MasterKey

@@ -28,9 +28,9 @@ from tallystick_node.contexts.replication.exchange import ContextExchange
 from tallystick_node.contexts.replication.outgoing_stream import LinkDependencies
 from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.peers.grpc_setup import SERVER_OPTIONS, PeerCredentials
-from tallystick_node.peers.incoming_tcp import FramesPort
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.servicer import PeerServicer
+from tallystick_node.peers.tcp import FramesPort
 from tallystick_node.runtime.real_host import RealHost
 from tests.unit.peers.helpers import DEADLINE_S, Recorder, local
 

@@ -19,9 +19,9 @@ from tallystick_node.contexts.replication.outgoing_stream import ContextLink
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import CONTEXT_LINK_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import to_metadata
-from tallystick_node.peers.incoming_tcp import ACCEPTED
 from tallystick_node.peers.limits import FRAME_BYTES
 from tallystick_node.peers.refusals import refusal_of
+from tallystick_node.peers.tcp import ACCEPTED
 from tests.unit.contexts.replication.helpers import DOCUMENT, Doc, ExchangeNode, FakeDocuments, exchanging, update
 from tests.unit.contexts.replication.test_exchange import connect
 from tests.unit.peers.helpers import DEADLINE_S, Authority, Relay, local, read_credentials

@@ -6,6 +6,8 @@ A wrapped key is a nonce of 12 bytes, followed by the result of AES-GCM.
 from __future__ import annotations
 
 import functools
+import json
+import logging
 import os
 import threading
 from collections.abc import Callable, Mapping
@@ -15,11 +17,14 @@ from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
 from tallystick._key_services import ServiceDownError, ServiceRefusedError, import_extra
 from tallystick._keys import KEY_BYTES, NONCE_BYTES
+from tallystick._private_files import make_private_folder, open_private
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
-from tallystick_node.storage.encryption.key_services.refused_pins import RefusedPins
 from tallystick_node.storage.encryption.key_services.service_key import ServiceKey, read_options
 from tallystick_node.storage.encryption.limits import KEY_FILE_BYTES
+from tallystick_node.storage.identity import REFUSED_PIN_NAME
+
+log: Final = logging.getLogger(__name__)
 
 _OF_TOKEN: Final = {"token": "label", "serial": "serial", "manufacturer": "manufacturer_id", "model": "model"}
 _ATTRIBUTES: Final = (*_OF_TOKEN, "slot-id", "object", "id", "type")
@@ -179,3 +184,45 @@ def _read_pin(source: str, environment: Mapping[str, str]) -> tuple[str, str]:
     if not (pin := pin.rstrip("\r\n")):
         raise KeyUnavailableError("the file or variable that `pin-source` names is missing, unreadable or empty")
     return pin, version
+
+
+class RefusedPins:
+    """For each master key, the version of the PIN's source that its token refused last.
+
+    Nothing of the PIN is stored, not even a hash: a mistyped PIN is short, and close to the right one. A file with a
+    PIN is recognized by its inode and the time of its last change.
+
+    This is kept in the data folder, since a supervisor starts a failed node again and again.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / REFUSED_PIN_NAME
+
+    def get(self, key_name: str) -> str | None:
+        """Return the version that was refused, or None."""
+        return self._read().get(key_name)
+
+    def set(self, key_name: str, version: str | None) -> None:
+        """Record a refusal, or forget it (None)."""
+        before = self._read()
+        after = {name: each for name, each in (before | {key_name: version}).items() if each is not None}
+        if after == before:
+            return
+        try:
+            if not after:
+                self.path.unlink(missing_ok=True)
+                return
+            make_private_folder(self.path.parent)
+            with open_private(self.path, "wb") as file:
+                file.write(json.dumps(after).encode())
+        except OSError as error:
+            extra = {"event": "refused_pin_not_recorded", "path": str(self.path), "why": error.strerror}
+            log.warning("the next start may try a refused PIN again, which can lock the token", extra=extra)
+
+    def _read(self) -> dict[str, str]:
+        try:
+            with self.path.open("rb") as file:
+                found = json.loads(file.read(KEY_FILE_BYTES))
+        except (OSError, ValueError, RecursionError):
+            return {}
+        return found if isinstance(found, dict) else {}
