@@ -43,8 +43,6 @@ from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.contexts.documents.sql_schema import FILE_NAME as DOCUMENTS_FILE_NAME
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME, ClusterView, ContextRuntime
 from tallystick_node.contexts.services.registry import ContextRegistry
-from tallystick_node.core.leases import LeaseRecord
-from tallystick_node.core.state_machine import Event
 from tallystick_node.feed.feed import Feed
 from tallystick_node.host.frame_server import FrameServer
 from tallystick_node.host.interface import Host
@@ -77,7 +75,7 @@ from tallystick_node.services.payloads import PayloadService
 from tallystick_node.services.read_gate import ReadGate
 from tallystick_node.services.readiness import Readiness
 from tallystick_node.services.reads import ReadService
-from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
+from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.payload_files import PayloadFiles
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
 from tallystick_node.services.retention.dry_run import RetentionDryRun
@@ -130,6 +128,8 @@ class NodeParts:
         self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
+        self._applier.listeners.extend((self.erased_files, self.lease_expiry, self._registry))
+        self._applier.lease_listeners.append(self.lease_expiry)
         self._build_snapshots()
         self.auto_join = AutoJoin(
             Start(config.join, founders),
@@ -146,7 +146,7 @@ class NodeParts:
     def _build_consensus(self, tuning: Tuning) -> None:
         config, host, journal = self._config, self._host, self._data.journal
         self.feed = Feed(self.database.reads, replay_limit_events=config.watch_history_events)
-        self._applier = EntryApplier(self.database, self._publish, self._on_leases, self.access)
+        self._applier = EntryApplier(self.database, self.feed, self.access)
         self.time = ClusterClock(host.uptime_s, host.unix_ms, jump_wait_s=tuning.clock_jump_wait_s)
         seed = host.random_bytes(16)
         self.replica: Replica[Outcomes] = Replica(
@@ -168,7 +168,7 @@ class NodeParts:
             self.replica, journal, host.consensus_clock, id_prefix=host.random_bytes(8), open_syncer=open_syncer
         )
         log_class, self._interceptors = _tracing(config)
-        self._log = log_class(self.runner, self._applier, self._fail)
+        self._log = log_class(self.runner, self.replica, self._applier, self.time, self._fail)
 
     def _build_guard(self) -> None:
         self.audit = open_audit(self._config)
@@ -179,57 +179,31 @@ class NodeParts:
             self.authenticator,
             self.audit,
             unix_ms=self.time.unix_ms,
-            catch_up=lambda timeout_s: self.authenticator.catch_up(
-                self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
-            ),
+            catch_up=lambda timeout_s: self.authenticator.catch_up(self._log.catch_up(timeout_s)),
             has_tls=self._config.tls is not None,
             behind=self.read_gate.refusal,
             has_leader=lambda: self.replica.has_leader,
         )
 
-    def _publish(self, events: Sequence[Event], position: int) -> None:
-        self.feed.publish(events, position)
-        if self.erased_files.notice():
-            self.feed.drop_events()
-            self.database.reads.drop_states()
-        if not events:  # a snapshot replaced the state
-            self.lease_expiry.reset()
-        self._registry.on_events(events)
-
-    def _on_leases(self, records: Sequence[LeaseRecord]) -> None:
-        self.lease_expiry.on_leases_changed(records)
-
     def _build_tasks(self) -> None:
         config, log, reads, replica = self._config, self._log, self.database.reads, self.replica
-        self.lease_expiry = LeaseExpiryTask(
-            lambda after, limit: log.read_or_stop(lambda: reads.leases.held(after, limit)),
-            log.propose,
-            lambda: replica.kernel.term if replica.kernel.is_leader else None,
-            self._host.clock,
-            self.time.unix_ms,
-        )
-        self.payload_collection = PayloadCollectionTask(
-            reads.payloads,
-            log.propose,
-            lambda: replica.kernel.is_leader,
-            self.time.removal_unix_ms,
-            config.payload_grace_s,
-        )
+        self.lease_expiry = LeaseExpiryTask(log, reads.leases, self._host.clock)
+        self.payload_collection = PayloadCollectionTask(log, reads.payloads, config.payload_grace_s)
         self.erased_files = ErasedFiles(
-            self.database, self._data.journal, replica, self.runner, self._host.files, config.disk_reserve_bytes
+            self.database,
+            self._data.journal,
+            replica,
+            self.runner,
+            self.feed,
+            self._host.files,
+            config.disk_reserve_bytes,
         )
         self._retention = RetentionService(log, reads.retention, self.time.unix_ms, lambda: replica.version)
         self._log_reader = LogReader(log, reads)
         archives = open_archives(config.archives, self._host.files, config.node_id, self._data_key)
         archiving = ArchiveWriter(archives, PayloadFiles(log, reads.payloads))
         self.retention_task = RetentionTask(
-            self._log_reader,
-            archiving,
-            self._retention.compact,
-            lambda: replica.kernel.term if replica.kernel.is_leader else None,
-            self.time,
-            every_s=config.retention_every_s,
-            actor=f"node:{config.node_id}",
+            log, self._log_reader, archiving, every_s=config.retention_every_s, actor=f"node:{config.node_id}"
         )
         self._compaction = RequestedCompaction(log, self._log_reader, self._retention, archiving, self.retention_task)
 

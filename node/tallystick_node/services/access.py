@@ -13,7 +13,6 @@ from tallystick_node.access.permissions import Policy
 from tallystick_node.access.rules import Mode, Rules, check_size, parse_rules
 from tallystick_node.core import limits
 from tallystick_node.core.access import AccessEvent, AccessResult, SetAccess
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.access import SqlAccessTables
@@ -83,8 +82,8 @@ class AccessService:
         self._check_stays_admin(sender, rules)
         actor = sender.name.encode(errors="replace")[: limits.ACTOR_BYTES].decode(errors="ignore")
         command = with_key(SetAccess(self._clock_ms(), rules.encode(), expected, actor), key)
-        await self._log.wait_version(self._version, ACCESS_VERSION, "access control", timeout_s)
-        return (await self._log.decide(encode_command(command), timeout_s, AccessResult)).position
+        await self._log.wait_version(ACCESS_VERSION, "access control", timeout_s)
+        return (await self._log.submit(command, timeout_s, AccessResult)).position
 
     def _check_stays_admin(self, sender: Identity, rules: Rules) -> None:
         kind, _, token_id = sender.by.partition(":")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-from collections.abc import Callable, Sequence
-from typing import Final, TypeAlias
+from collections.abc import Sequence
+from typing import Final, Protocol, TypeAlias
 
 from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.consensus.entries import decode_entry
@@ -16,18 +16,27 @@ from tallystick_node.core.leases import LeaseRecord, LeaseResult
 from tallystick_node.core.state_machine import Command, Event, Outcome
 from tallystick_node.core.types import Applied, LogRecord
 from tallystick_node.encoding.commands import decode_commands
+from tallystick_node.feed.feed import Feed
 from tallystick_node.storage.errors import DiskFailedError
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.state.database import Database, Entry
 
-Publish: TypeAlias = Callable[[Sequence[Event], int], None]
-"""Called with the events of applied entries and the global position reached."""
-
-OnLeases: TypeAlias = Callable[[Sequence[LeaseRecord]], None]
-"""Called with leases that commands acquired, renewed, released or expired. Renewals have no event."""
-
 Outcomes: TypeAlias = tuple[Outcome, ...]
 """Outcomes of the commands of one proposal."""
+
+
+class EventListener(Protocol):
+    """A part of the node that follows the applied state."""
+
+    def on_events(self, events: Sequence[Event], /) -> None:
+        """Take the events of applied entries. There are none if a snapshot replaced the state."""
+
+
+class LeaseListener(Protocol):
+    """A part of the node that follows leases. Their events are not enough for that, since renewals have none."""
+
+    def on_leases_changed(self, records: Sequence[LeaseRecord]) -> None:
+        """Take the leases that commands acquired, renewed, released or expired."""
 
 
 class EntryApplier:
@@ -35,15 +44,15 @@ class EntryApplier:
 
     Attributes:
         rules: always has the access document of the applied state. It changes before watchers and callers continue.
+        listeners: are told of events in this order, after the feed and before waiting calls.
     """
 
-    def __init__(
-        self, database: Database, publish: Publish, on_leases: OnLeases | None = None, rules: ActiveRules | None = None
-    ) -> None:
+    def __init__(self, database: Database, feed: Feed, rules: ActiveRules | None = None) -> None:
         self.rules: Final = ActiveRules() if rules is None else rules
         self._database = database
-        self._publish = publish
-        self._on_leases = on_leases
+        self._feed = feed
+        self.listeners: Final[list[EventListener]] = []
+        self.lease_listeners: Final[list[LeaseListener]] = []
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._waiters = 0
         self._loaded_for = 0
@@ -92,9 +101,7 @@ class EntryApplier:
         )
         events = [event for results in applied for result in results for event in result.events]
         if events:
-            self._update_rules()
-            self._publish(events, self.position)
-            self._release()
+            self._publish(events)
         self._report_leases(applied)
         return [_by_proposal(proposals, results) for proposals, results in zip(decoded, applied, strict=True)]
 
@@ -117,9 +124,14 @@ class EntryApplier:
 
     def on_state_replaced(self) -> None:
         """Notify watchers and waiting calls that a snapshot replaced the applied state."""
+        self._publish(())
+
+    def _publish(self, events: Sequence[Event]) -> None:
         self._update_rules()
-        self._publish((), self.position)
-        self._release()
+        self._feed.publish(events, self.position)
+        for listener in self.listeners:
+            listener.on_events(events)
+        self._wake_waiting()
 
     def _update_rules(self) -> None:
         stored = self._database.reads.access
@@ -141,13 +153,12 @@ class EntryApplier:
             raise
 
     def _report_leases(self, applied: Sequence[Sequence[Applied]]) -> None:
-        if self._on_leases is not None:
-            outcomes = (result.outcome for results in applied for result in results)
-            records = [outcome.record for outcome in outcomes if isinstance(outcome, LeaseResult)]
-            if records:
-                self._on_leases(records)
+        outcomes = (result.outcome for results in applied for result in results)
+        if records := [outcome.record for outcome in outcomes if isinstance(outcome, LeaseResult)]:
+            for listener in self.lease_listeners:
+                listener.on_leases_changed(records)
 
-    def _release(self) -> None:
+    def _wake_waiting(self) -> None:
         while self._waiting and (self._waiting[0][0] <= self.position or self._waiting[0][2].done()):
             _, _, future = heapq.heappop(self._waiting)
             if not future.done():

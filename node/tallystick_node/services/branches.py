@@ -18,7 +18,6 @@ from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.copies import CopyAgent, CopyResult
 from tallystick_node.core.logs import DeleteResult
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.fingerprints import with_fork_key, with_key
 from tallystick_node.services.logs import WriteOptions
 from tallystick_node.services.replicated_log import (
@@ -126,9 +125,9 @@ class BranchService:
             Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
             Undecided: as `fork`.
         """
-        await self._log.wait_version(self._version, _COPIES_SINCE, "copying an agent", write.timeout_s)
+        await self._log.wait_version(_COPIES_SINCE, "copying an agent", write.timeout_s)
         command = CopyAgent(self._clock_ms(), write.target, name, expected_seq=write.expected_seq, actor=write.actor)
-        return await self._log.decide(encode_command(with_key(command, write.key)), write.timeout_s, CopyResult)
+        return await self._log.submit(with_key(command, write.key), write.timeout_s, CopyResult)
 
     async def branches(self, target: Target, after: str, limit: int, read_from: ReadOptions) -> Page[Branch]:
         """Return a page of an agent's branches, by name. The branch in `target` is ignored.
@@ -163,7 +162,7 @@ class BranchService:
                 return self._log.read_or_stop(lambda: self._reads.seq_at(write.target, at))
 
     async def _decide(self, command: BranchCommand, timeout_s: float, expected: type[OutcomeT]) -> OutcomeT:
-        return await self._log.decide(encode_command(command), timeout_s, expected)
+        return await self._log.submit(command, timeout_s, expected)
 
 
 def _point_text(at: At) -> str:

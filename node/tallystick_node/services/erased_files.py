@@ -16,13 +16,15 @@ import asyncio
 import contextlib
 import errno
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 from tallystick_node.consensus.limits import APPLY_BATCH_ENTRIES
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
+from tallystick_node.core.state_machine import Event
+from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import Outcomes, apply_journal
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles, write_whole
@@ -56,6 +58,7 @@ class ErasedFiles:
         journal: Journal,
         replica: Replica[Outcomes],
         runner: Runner[Outcomes],
+        feed: Feed,
         files: FileSystem,
         reserve_bytes: int,
     ) -> None:
@@ -63,6 +66,7 @@ class ErasedFiles:
         self._journal = journal
         self._replica = replica
         self._runner = runner
+        self._feed = feed
         self._files = files
         self._reserve_bytes = reserve_bytes
         self._folder = database.path.parent
@@ -85,13 +89,15 @@ class ErasedFiles:
         """Why the last attempt failed, or else the present step; empty if there is nothing to do."""
         return self._failure or self._step
 
-    def notice(self) -> bool:
-        """Call it when the state has changed. Return whether it has a new erasure."""
+    def on_events(self, _events: Sequence[Event], /) -> None:
+        """If the state has a new erasure, start to clean the files, and drop what is kept in memory."""
         count = self._erasures.count
         if count > self.finished:
             self._due.set()
-        is_new, self._noticed = count != self._noticed, count
-        return is_new
+        if count != self._noticed:
+            self._noticed = count
+            self._feed.drop_events()
+            self._database.reads.drop_states()
 
     async def run(self) -> None:
         """Clean the files whenever it is necessary, until cancelled."""

@@ -13,7 +13,6 @@ from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.core.erasures import EraseAgent, EraseResult
 from tallystick_node.core.types import Idempotency, Target
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.services.applier import Outcomes
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.erasures import SqlErasureTables
@@ -57,10 +56,10 @@ class ErasureService:
             Unavailable: `BEHIND`, a member has an older version; or as `ReplicatedLog.propose`.
         """
         command = EraseAgent(0, target, questions_prefix(target.agent), Idempotency(key, _FINGERPRINT), epoch, actor)
-        await self._log.wait_version(lambda: self._replica.version, ERASE_VERSION, "erasing an agent", timeout_s)
-        keeps_keys = await self._log.has_version(lambda: self._replica.version, ERASED_KEYS_VERSION, timeout_s)
-        data = encode_command(replace(command, time_unix_ms=self._clock_ms(), keeps_keys=keeps_keys))
-        result = await self._log.decide(data, timeout_s, EraseResult)
+        await self._log.wait_version(ERASE_VERSION, "erasing an agent", timeout_s)
+        keeps_keys = await self._log.has_version(ERASED_KEYS_VERSION, timeout_s)
+        command = replace(command, time_unix_ms=self._clock_ms(), keeps_keys=keeps_keys)
+        result = await self._log.submit(command, timeout_s, EraseResult)
         return self._log.read_or_stop(
             lambda: Erased(
                 result,

@@ -14,22 +14,25 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from functools import partial
+from typing import Final
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.leases import ExpireLease, LeaseRecord
+from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import batch_commands, encode_command
-from tallystick_node.storage.pages import Page
+from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.storage.state.leases import LeaseQueries
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 TICK_S: Final = 0.25
 """Interval between checks. A lease ends up to this much late."""
 
-STOOD_STILL_S: Final = 1.0
+BLOCKED_AFTER_S: Final = 1.0
 """Maximum time counted between two checks. A longer interval means that the event loop was blocked."""
 
 EXPIRED_AT_ONCE: Final = 200
@@ -44,18 +47,12 @@ RETRY_S: Final = 1.0
 HELD_PAGE: Final = 200
 """Leases loaded at a time when this node becomes leader."""
 
-_VOID_SPARE: Final = 1000
+_SPARE_HEAP_ENTRIES: Final = 1000
 """Number of outdated heap entries allowed in addition to one per lease."""
-
-HeldPage: TypeAlias = Callable[[Target | None, int], Page[LeaseRecord]]
-"""Returns a page of held leases after a log, with the given maximum size."""
-
-Propose: TypeAlias = Callable[[bytes, float], Awaitable[object]]
-"""Commits encoded commands within a timeout in seconds, or raises TallystickError."""
 
 
 @dataclass(slots=True)
-class _Counted:
+class _Timer:
     """A held lease and the time at which it expires."""
 
     epoch: int
@@ -67,29 +64,17 @@ class LeaseExpiryTask:
     """Background task that expires leases.
 
     Args:
-        held: returns a page of held leases.
-        leading: returns the Raft term that this node leads, or None.
         clock: monotonic clock in seconds.
-        unix_ms: time for the timestamps of commands.
     """
 
-    def __init__(
-        self,
-        held: HeldPage,
-        propose: Propose,
-        leading: Callable[[], int | None],
-        clock: Callable[[], float],
-        unix_ms: Callable[[], int],
-    ) -> None:
-        self._held = held
-        self._propose = propose
-        self._leading = leading
+    def __init__(self, log: ReplicatedLog, reads: LeaseQueries, clock: Callable[[], float]) -> None:
+        self._log = log
+        self._reads = reads
         self._clock = clock
-        self._unix_ms = unix_ms
         self._term: int | None = None
         self._awake_s = 0.0
         self._looked_s = clock()
-        self._counted: dict[Target, _Counted] = {}
+        self._counted: dict[Target, _Timer] = {}
         self._dues: list[tuple[float, Target]] = []
         """Heap with an entry for each held lease, no later than its expiry, and outdated entries."""
 
@@ -102,9 +87,9 @@ class LeaseExpiryTask:
     async def expire_due(self) -> None:
         """Propose the expiration of leases whose time is up."""
         self._count_time()
-        term = self._leading()
+        term = self._log.leading_term
         if term != self._term:
-            self.reset()
+            self._reset()
             self._term = term
             if term is not None:
                 await self._load_leases()
@@ -121,7 +106,12 @@ class LeaseExpiryTask:
             else:
                 self._counted.pop(record.target, None)
 
-    def reset(self) -> None:
+    def on_events(self, events: Sequence[Event]) -> None:
+        """Start again if a snapshot replaced the state."""
+        if not events:
+            self._reset()
+
+    def _reset(self) -> None:
         """Discard all recorded leases. The next check loads them again, with their full time to live."""
         self._term = None
         self._counted.clear()
@@ -129,18 +119,18 @@ class LeaseExpiryTask:
 
     def _count_time(self) -> None:
         now_s = self._clock()
-        self._awake_s += min(now_s - self._looked_s, STOOD_STILL_S)
+        self._awake_s += min(now_s - self._looked_s, BLOCKED_AFTER_S)
         self._looked_s = now_s
 
     def _now_s(self) -> float:
         """Return the seconds counted so far, without time in which the event loop was blocked."""
-        return self._awake_s + min(self._clock() - self._looked_s, STOOD_STILL_S)
+        return self._awake_s + min(self._clock() - self._looked_s, BLOCKED_AFTER_S)
 
     async def _load_leases(self) -> None:
         """Load all held leases and give each its full time to live."""
         after: Target | None = None
         while self._term is not None:
-            page = self._held(after, HELD_PAGE)
+            page = self._log.read_or_stop(partial(self._reads.held, after, HELD_PAGE))
             for record in page.items:
                 if record.target not in self._counted:  # otherwise a newer record arrived meanwhile
                     self._count(record)
@@ -154,20 +144,20 @@ class LeaseExpiryTask:
         if counted is not None and (counted.epoch, counted.mark) == (record.epoch, record.mark):
             return
         due_s = self._now_s() + record.ttl_ms / 1000
-        self._counted[record.target] = _Counted(record.epoch, record.mark, due_s)
+        self._counted[record.target] = _Timer(record.epoch, record.mark, due_s)
         if counted is None or counted.due_s > due_s:  # else the old heap entry is moved when it comes up
             self._push(due_s, record.target)
 
     def _push(self, due_s: float, target: Target) -> None:
         heapq.heappush(self._dues, (due_s, target))
-        if len(self._dues) > 2 * len(self._counted) + _VOID_SPARE:
+        if len(self._dues) > 2 * len(self._counted) + _SPARE_HEAP_ENTRIES:
             self._dues = [(counted.due_s, each) for each, counted in self._counted.items()]
             heapq.heapify(self._dues)
 
-    def _due(self) -> list[tuple[Target, _Counted]]:
+    def _due(self) -> list[tuple[Target, _Timer]]:
         """Return leases whose time is up. They are due again after `RETRY_S` if no command changes them before."""
         now_s = self._now_s()
-        found: list[tuple[Target, _Counted]] = []
+        found: list[tuple[Target, _Timer]] = []
         while self._dues and self._dues[0][0] <= now_s and len(found) < EXPIRED_AT_ONCE:
             _, target = heapq.heappop(self._dues)
             counted = self._counted.get(target)
@@ -183,13 +173,13 @@ class LeaseExpiryTask:
         due = self._due()
         if not due:
             return
-        now_ms = self._unix_ms()
+        now_ms = self._log.unix_ms()
         commands = [encode_command(ExpireLease(now_ms, target, each.epoch, each.mark)) for target, each in due]
         try:
             for data in batch_commands(commands):
-                await self._propose(data, PROPOSE_TIMEOUT_S)
+                await self._log.propose(data, PROPOSE_TIMEOUT_S)
         except TallystickError as error:
-            log.info(
+            logger.info(
                 "could not expire leases; retrying",
                 extra={"event": "leases_not_expired", "count": len(due), "why": str(error)},
             )

@@ -48,7 +48,7 @@ class LeaseService:
 
         Raises:
             Refused: Conflict (`LEASE_HELD` by another holder, `LEASE_DONE`), QuotaExceeded, Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying as the same holder is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying as the same holder is safe.
         """
         seen_epoch = seen_epoch if self._version() >= _DONE_SINCE else 0
         return await self._decide(AcquireLease(self._clock_ms(), target, holder, ttl_ms, actor, seen_epoch), timeout_s)
@@ -58,7 +58,7 @@ class LeaseService:
 
         Raises:
             Refused: StaleOwner (the lease ended), Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         return await self._decide(RenewLease(self._clock_ms(), target, epoch), timeout_s)
 
@@ -67,7 +67,7 @@ class LeaseService:
 
         Raises:
             Invalid: `TOO_LARGE`, more than `LEASES_RENEWED`.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         if len(leases) > limits.LEASES_RENEWED:
             raise Invalid(
@@ -103,7 +103,7 @@ class LeaseService:
 
         Raises:
             Refused: StaleOwner (the lease expired or has another fencing token), Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         is_done = is_done and self._version() >= _DONE_SINCE
         return await self._decide(ReleaseLease(self._clock_ms(), target, epoch, actor, is_done), timeout_s)
@@ -141,4 +141,4 @@ class LeaseService:
         return self._log.read_or_stop(lambda: self._reads.lease(target))
 
     async def _decide(self, command: LeaseCommand, timeout_s: float) -> LeaseResult:
-        return await self._log.decide(encode_command(command), timeout_s, LeaseResult)
+        return await self._log.submit(command, timeout_s, LeaseResult)

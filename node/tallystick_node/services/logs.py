@@ -28,7 +28,6 @@ from tallystick_node.core.logs import (
 )
 from tallystick_node.core.state_machine import Outcome
 from tallystick_node.core.types import LogRecord, Target
-from tallystick_node.encoding.commands import encode_request
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.feed.feed import Batch, EventFilter, Feed
 from tallystick_node.services import visible
@@ -153,7 +152,7 @@ class LogService:
             Unavailable, Undecided: as `append`.
         """
         command = replace(command, time_unix_ms=self._clock_ms())
-        return await self._log.decide(encode_request(command, key), timeout_s, CheckpointResult)
+        return await self._log.submit(command, timeout_s, CheckpointResult, key=key)
 
     async def delete_agent(self, write: WriteOptions, epoch: int) -> DeleteResult:
         """Delete an agent with its log, states and checkpoints.
@@ -170,7 +169,7 @@ class LogService:
             epoch=epoch,
         )
         key = write.key or self._new_key()  # deletions are counted by their keys, for the effects of steps
-        return await self._log.decide(encode_request(command, key), write.timeout_s, DeleteResult)
+        return await self._log.submit(command, write.timeout_s, DeleteResult, key=key)
 
     async def append_in_order(
         self, appends: Sequence[tuple[WriteOptions, Sequence[state_pb2.Mutation], int]], timeout_s: float
@@ -249,7 +248,7 @@ class LogService:
         check_target(target)
         tail_limit = page_items("tail_limit", tail_limit) if tail_limit else 0
         await self._log.ready(read_from)
-        state = await self._log.looked_up_in_time(lambda: self._reads.state(target, at))
+        state = await self._log.read_or_stop_async(lambda: self._reads.state(target, at))
         version = self._log.read_or_stop(lambda: self._reads.registry.version_at(target, state.seq))
         return replace(self._with_tail(target, at, state, tail_limit), state_version=version)
 

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.limits import COLLECTED_AT_ONCE
 from tallystick_node.core.payloads import CollectPayloads
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.payloads import PayloadQueries
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 LOOK_EVERY_S: Final = 30.0
 """Interval between checks in seconds, or a quarter of the grace time if that is shorter."""
@@ -32,31 +32,17 @@ PROPOSE_TIMEOUT_S: Final = 5.0
 NAMESPACES_PAGE: Final = 100
 """Namespaces checked before other tasks run."""
 
-Propose: TypeAlias = Callable[[bytes, float], Awaitable[object]]
-"""Commits an encoded command within a timeout in seconds, or raises TallystickError."""
-
 
 class PayloadCollectionTask:
     """Background task that deletes unused payloads.
 
     Args:
-        is_leading: returns whether this node believes itself to be the leader.
-        unix_ms: returns cluster time, or None while clocks disagree or after they jumped; then nothing is deleted.
         grace_s: time for which a payload is kept without a reference.
     """
 
-    def __init__(
-        self,
-        reads: PayloadQueries,
-        propose: Propose,
-        is_leading: Callable[[], bool],
-        unix_ms: Callable[[], int | None],
-        grace_s: float,
-    ) -> None:
+    def __init__(self, log: ReplicatedLog, reads: PayloadQueries, grace_s: float) -> None:
+        self._log = log
         self._reads = reads
-        self._propose = propose
-        self._is_leading = is_leading
-        self._unix_ms = unix_ms
         self._grace_s = grace_s
 
     async def run(self) -> None:
@@ -68,7 +54,7 @@ class PayloadCollectionTask:
     async def collect(self) -> None:
         """Delete unused payloads if this node is the leader."""
         left, after = COLLECTIONS, ""
-        while left > 0 and self._is_leading():
+        while left > 0 and self._log.leading_term is not None:
             page = self._reads.usages(after, NAMESPACES_PAGE)
             for usage in page.items:
                 left -= await self._collect(usage.namespace, left)
@@ -80,17 +66,17 @@ class PayloadCollectionTask:
     async def _collect(self, namespace: str, at_most: int) -> int:
         """Propose up to `at_most` deletions for a namespace; return how many. After a failure, return `at_most`."""
         for count in range(at_most):
-            now_unix_ms = self._unix_ms()
+            now_unix_ms = self._log.removal_unix_ms()
             if now_unix_ms is None:
                 return count
             before_unix_ms = max(0, now_unix_ms - int(self._grace_s * 1000))
-            if not self._is_leading() or not self._reads.is_collectable(namespace, before_unix_ms):
+            if self._log.leading_term is None or not self._reads.is_collectable(namespace, before_unix_ms):
                 return count
             command = CollectPayloads(now_unix_ms, namespace, before_unix_ms, COLLECTED_AT_ONCE)
             try:
-                await self._propose(encode_command(command), PROPOSE_TIMEOUT_S)
+                await self._log.propose(encode_command(command), PROPOSE_TIMEOUT_S)
             except TallystickError as error:
-                log.info(
+                logger.info(
                     "could not delete unused payloads; retrying",
                     extra={"event": "payloads_not_collected", "namespace": namespace, "why": str(error)},
                 )

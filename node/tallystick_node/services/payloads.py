@@ -24,7 +24,6 @@ from tallystick_node.core.payloads import (
     chunks_of,
     payload_not_found,
 )
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog, page_items
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.payloads import PayloadQueries
@@ -77,20 +76,20 @@ class PayloadService:
 
         Raises:
             Refused: QuotaExceeded (`PAYLOAD_QUOTA`), Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         command = PutChunks(self._clock_ms(), namespace, tuple(chunks), actor)
-        return await self._log.decide(encode_command(command), timeout_s, ChunksResult)
+        return await self._log.submit(command, timeout_s, ChunksResult)
 
     async def put(self, namespace: str, manifest: bytes, *, actor: str, timeout_s: float) -> PayloadResult:
         """Create a payload of stored chunks. If it exists, restart the time for which it is kept without a reference.
 
         Raises:
             Refused: Conflict (`CHUNK_MISSING`), QuotaExceeded (`PAYLOAD_QUOTA`), Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         command = PutPayload(self._clock_ms(), namespace, manifest, actor)
-        return await self._log.decide(encode_command(command), timeout_s, PayloadResult)
+        return await self._log.submit(command, timeout_s, PayloadResult)
 
     async def describe(self, namespace: str, payload_id: bytes, read_from: ReadOptions) -> tuple[PayloadRecord, bytes]:
         """Return a payload's record and manifest.

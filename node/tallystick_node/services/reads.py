@@ -194,7 +194,7 @@ class ReadService:
                 await asyncio.sleep(0)
             return timeline
 
-        return await self._log.looked_up_in_time(fill)
+        return await self._log.read_or_stop_async(fill)
 
     async def _newest(self, reader: StateReader, target: Target, selection: Selection) -> Selected | None:
         """Return an agent's newest state, or None if it has none of the paths or was deleted meanwhile."""
@@ -207,7 +207,7 @@ class ReadService:
         return selected._replace(point=selected.point._replace(checkpoint=None))
 
     async def _select(self, reader: StateReader, target: Target, at: At, selection: Selection) -> Selected:
-        return await self._log.looked_up_in_time(lambda: self._look_up(reader, target, at, selection))
+        return await self._log.read_or_stop_async(lambda: self._look_up(reader, target, at, selection))
 
     async def _look_up(self, reader: StateReader, target: Target, at: At, selection: Selection) -> Selected:
         for _ in range(_ATTEMPTS):

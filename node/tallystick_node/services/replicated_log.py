@@ -1,4 +1,4 @@
-"""Access to the replicated log for use cases: propose commands, and wait until this node may serve a read.
+"""The replicated log as servicers and tasks use it: submit commands, and wait until this node may serve a read.
 
 If stored state is damaged or cannot be read, the node stops instead of answering.
 """
@@ -6,24 +6,42 @@ If stored state is damaged or cannot be read, the node stops instead of answerin
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence, Sized
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
-from tallystick.errors import Compacted, Corrupt, Invalid, NoLeader, Reason, TallystickError, Unavailable, error_for
-from tallystick_node.access.active_rules import RECHECK
+from tallystick.errors import (
+    Compacted,
+    Corrupt,
+    Denied,
+    Invalid,
+    NoLeader,
+    Reason,
+    Refused,
+    TallystickError,
+    Unavailable,
+    Undecided,
+    error_for,
+)
+from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError
 from tallystick_node.access.limits import RECHECKS
+from tallystick_node.consensus.cluster_time import ClusterClock
 from tallystick_node.consensus.linearizable_reads import ReadBarrier
+from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
 from tallystick_node.core import limits
 from tallystick_node.core.access import OlderRules
-from tallystick_node.core.state_machine import Outcome
+from tallystick_node.core.logs import AgentCommand
+from tallystick_node.core.state_machine import Command, Outcome
+from tallystick_node.core.steps import StepCommand
 from tallystick_node.core.types import Refusal
-from tallystick_node.encoding.commands import access_field
+from tallystick_node.encoding.commands import access_field, batch_commands, encode_command, encode_request
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, StorageError
+from tallystick_node.versions import Since
 
 Found = TypeVar("Found")
 OutcomeT = TypeVar("OutcomeT")
@@ -66,7 +84,7 @@ class ReadOptions:
 
 
 class ReplicatedLog:
-    """Proposes commands and waits for reads.
+    """Submits commands and waits for reads.
 
     Args:
         on_damage: called when stored state is damaged or unreadable; it must stop the node.
@@ -77,10 +95,17 @@ class ReplicatedLog:
     """
 
     def __init__(
-        self, runner: Runner[Outcomes], machine: EntryApplier, on_damage: Callable[[StorageError], None]
+        self,
+        runner: Runner[Outcomes],
+        replica: Replica[Outcomes],
+        applier: EntryApplier,
+        time: ClusterClock,
+        on_damage: Callable[[StorageError], None],
     ) -> None:
         self._runner = runner
-        self._machine = machine
+        self._replica = replica
+        self._applier = applier
+        self._time = time
         self._on_damage = on_damage
         self._barrier = ReadBarrier(lambda: runner.confirm_read(BARRIER_TIMEOUT_S))
         self.failures = Counter[Reason]()
@@ -89,7 +114,7 @@ class ReplicatedLog:
     @property
     def position(self) -> int:
         """Global position that this node has applied."""
-        return self._machine.position
+        return self._applier.position
 
     @property
     def group(self) -> int:
@@ -99,7 +124,58 @@ class ReplicatedLog:
     @property
     def is_begun(self) -> bool:
         """Whether this node has applied anything. Before that, it does not know `group`."""
-        return self._machine.position > 0 or self._machine.members is not None
+        return self._applier.position > 0 or self._applier.members is not None
+
+    @property
+    def version(self) -> int:
+        """Newest peer version that every member reads, as far as this node has applied. Compare it with `Since`."""
+        return self._replica.version
+
+    @property
+    def leading_term(self) -> int | None:
+        """Raft term that this node believes that it leads, or None."""
+        return self._replica.kernel.term if self._replica.kernel.is_leader else None
+
+    def unix_ms(self) -> int:
+        """Return the cluster's time for the timestamp of a command."""
+        return self._time.unix_ms()
+
+    def removal_unix_ms(self) -> int | None:
+        """Return the cluster's time for ages, or None while it is too uncertain to remove anything by age."""
+        return self._time.removal_unix_ms()
+
+    # Writes
+
+    async def submit(self, command: Command, timeout_s: float, expected: type[OutcomeT], *, key: str = "") -> OutcomeT:
+        """Commit a command, and return its result once this node has applied it.
+
+        Args:
+            key: idempotency key for a command of a log or a step. Other commands contain their keys.
+
+        Raises:
+            Refused: the command breaks a rule, or the state machine refused it.
+            Unavailable, Undecided: as `propose`.
+        """
+        (outcome,) = await self.propose(_encode(command, key), timeout_s)
+        return unwrap_outcome(outcome, expected)
+
+    async def submit_all(
+        self, commands: Sequence[tuple[Command, str]], timeout_s: float, expected: type[OutcomeT]
+    ) -> list[OutcomeT | Refused]:
+        """Commit commands, each with its `key`, in order and in few proposals. Return a result or refusal for each.
+
+        Raises:
+            Unavailable, Undecided: as `propose`.
+        """
+        encoded = [_encode_or_refuse(command, key) for command, key in commands]
+        clock = asyncio.get_running_loop().time
+        ends_s = clock() + timeout_s
+        outcomes: list[Outcome] = []
+        with undecided_once_any(outcomes, len(commands)):
+            for batch in batch_commands(each for each in encoded if isinstance(each, bytes)):
+                outcomes += await self.propose(batch, max(0.0, ends_s - clock()))
+        rest = iter(outcomes)
+        return [result_or_refusal(next(rest), expected) if isinstance(each, bytes) else each for each in encoded]
 
     async def propose(self, data: bytes, timeout_s: float) -> Outcomes:
         """Propose encoded commands and return their outcomes.
@@ -115,7 +191,7 @@ class ReplicatedLog:
         recheck = RECHECK.get()
         if recheck is None:
             return await self._propose(data, timeout_s)
-        clock, rules = asyncio.get_running_loop().time, self._machine.rules
+        clock, rules = asyncio.get_running_loop().time, self._applier.rules
         ends_s = clock() + timeout_s
         for _ in range(RECHECKS):
             recheck()
@@ -135,15 +211,7 @@ class ReplicatedLog:
             self.failures[error.reason] += 1
             raise
 
-    async def decide(self, data: bytes, timeout_s: float, expected: type[OutcomeT]) -> OutcomeT:
-        """Propose one encoded command and return its result.
-
-        Raises:
-            Refused: the state machine refused the command.
-            Unavailable, Undecided: as `propose`.
-        """
-        (outcome,) = await self.propose(data, timeout_s)
-        return unwrap_outcome(outcome, expected)
+    # Reads
 
     async def ready(self, read_from: ReadOptions) -> None:
         """Wait until this node can serve a read.
@@ -166,11 +234,15 @@ class ReplicatedLog:
         elif read_from.consistency is Consistency.SESSION:
             await self.reach(read_from.position, read_from.timeout_s)
 
+    async def catch_up(self, timeout_s: float) -> None:
+        """Wait until this node has applied every acknowledged write. Raises as `ready`."""
+        await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+
     async def wait_caught_up(self) -> None:
         """Wait until this node has applied all that was committed when it first reached a leader."""
         while not self.has_caught_up:
             try:
-                await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, BARRIER_TIMEOUT_S))
+                await self.catch_up(BARRIER_TIMEOUT_S)
             except Unavailable:
                 await asyncio.sleep(_RETRY_S)
 
@@ -184,10 +256,10 @@ class ReplicatedLog:
             Unavailable: this node cannot catch up with them.
         """
         committed = self._runner.leading_commit_index
-        if committed is not None and committed <= self._machine.applied_index:
+        if committed is not None and committed <= self._applier.applied_index:
             _recheck()
         else:
-            await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
+            await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
 
     async def wait_begun(self, timeout_s: float) -> None:
         """Wait until this node has applied its first entry, and so knows which commands every member reads.
@@ -196,26 +268,25 @@ class ReplicatedLog:
             Unavailable: that took too long.
         """
         if not self.is_begun:
-            await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
+            await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
 
-    async def wait_version(self, version: Callable[[], int], needed: int, what: str, timeout_s: float) -> None:
+    async def wait_version(self, needed: Since, what: str, timeout_s: float) -> None:
         """Return if every member reads the commands of a version. This node may not have applied that news yet.
 
         Args:
-            version: returns the newest version that every member reads.
             what: the feature, for the error.
 
         Raises:
             Unavailable: `BEHIND`, a member has an older version.
         """
-        if not await self.has_version(version, needed, timeout_s):
+        if not await self.has_version(needed, timeout_s):
             raise Unavailable(f"{what} works only once all nodes are upgraded to this version", reason=Reason.BEHIND)
 
-    async def has_version(self, version: Callable[[], int], needed: int, timeout_s: float) -> bool:
+    async def has_version(self, needed: Since, timeout_s: float) -> bool:
         """Return whether every member reads the commands of a version, after catching up if it doesn't seem so."""
-        if version() < needed:
-            await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, min(timeout_s, BARRIER_TIMEOUT_S)))
-        return version() >= needed
+        if self.version < needed:
+            await self.catch_up(min(timeout_s, BARRIER_TIMEOUT_S))
+        return self.version >= needed
 
     async def reach(self, position: int, timeout_s: float) -> None:
         """Wait until this node has applied a global position.
@@ -224,27 +295,27 @@ class ReplicatedLog:
             Compacted: the cluster has no such position, since it was restored from a backup or created again.
             Unavailable: `BEHIND`, the timeout passed first.
         """
-        if self._machine.position >= position:
+        if self._applier.position >= position:
             return
         try:
             async with asyncio.timeout(timeout_s):
-                if not await self._catches_up(position):
+                if not await self._reaches_soon(position):
                     await self._barrier.wait()  # now this node has applied every position that a client can have seen
         except (TimeoutError, NoLeader):
             message = (
-                f"this node has applied position {self._machine.position}, but position {position} was "
+                f"this node has applied position {self._applier.position}, but position {position} was "
                 "requested; use another node or retry"
             )
             raise Unavailable(message, reason=Reason.BEHIND) from None
         _recheck()
-        if self._machine.position < position:
-            raise other_history((self.group, position), (self.group, self._machine.position))
+        if self._applier.position < position:
+            raise other_history((self.group, position), (self.group, self._applier.position))
 
-    async def _catches_up(self, position: int) -> bool:
+    async def _reaches_soon(self, position: int) -> bool:
         """Return whether this node reaches a position within `_LAG_S`."""
         try:
             async with asyncio.timeout(_LAG_S):
-                await self._machine.wait_applied(position)
+                await self._applier.wait_applied(position)
         except TimeoutError:
             return False
         return True
@@ -261,7 +332,7 @@ class ReplicatedLog:
         except (DatabaseDamagedError, DiskFailedError) as error:
             raise self.stop_for_damage(error) from error
 
-    async def looked_up_in_time(self, look: Callable[[], Awaitable[Found]]) -> Found:
+    async def read_or_stop_async(self, look: Callable[[], Awaitable[Found]]) -> Found:
         """Await a query that yields to the event loop; errors as in `read_or_stop`."""
         try:
             return await look()
@@ -279,6 +350,31 @@ class ReplicatedLog:
 def _recheck() -> None:
     if (recheck := RECHECK.get()) is not None:
         recheck()
+
+
+def _encode(command: Command, key: str) -> bytes:
+    return encode_request(cast("AgentCommand | StepCommand", command), key) if key else encode_command(command)
+
+
+def _encode_or_refuse(command: Command, key: str) -> bytes | Refused:
+    try:
+        return _encode(command, key)
+    except Refused as error:
+        return error
+
+
+@contextlib.contextmanager
+def undecided_once_any(decided: Sized, total: int) -> Iterator[None]:
+    """Around several proposals: once `decided` has an outcome, no error may say that nothing was written."""
+    try:
+        yield
+    except (Unavailable, Denied) as error:
+        if decided:
+            raise Undecided(f"{len(decided)} of {total} mutations were committed, then: {error.message}") from error
+        raise
+    except RevokedInGroupError as revoked:
+        revoked.is_partly_committed = bool(decided)
+        raise
 
 
 def other_history(seen: tuple[int, int], newest: tuple[int, int]) -> Compacted:
@@ -302,6 +398,14 @@ def unwrap_outcome(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT:
     if not isinstance(outcome, expected):
         raise TallystickError(f"expected {expected.__name__}, but the committed command returned {outcome!r}")
     return outcome
+
+
+def result_or_refusal(outcome: Outcome, expected: type[OutcomeT]) -> OutcomeT | Refused:
+    """Return the outcome, or the error for it if it is a refusal."""
+    try:
+        return unwrap_outcome(outcome, expected)
+    except Refused as error:
+        return error
 
 
 def page_items(field: str, limit: int) -> int:

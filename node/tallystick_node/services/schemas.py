@@ -24,7 +24,6 @@ from tallystick_node.core.schemas import (
     Subject,
     check_subject,
 )
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
 from tallystick_node.schemas.references import has_simple_references
@@ -95,7 +94,7 @@ class SchemaService:
 
         Raises:
             Refused: Invalid (the document, `SCHEMA_INCOMPATIBLE`), Conflict (`SCHEMA_CONFLICT`), QuotaExceeded.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         check_name("namespace", namespace)
         check_subject(subject)
@@ -119,7 +118,7 @@ class SchemaService:
                 self._clock_ms(), namespace, subject, version or following, document, compatibility, actor
             )
             try:
-                return await self._log.decide(encode_command(command), timeout_s, SchemaResult)
+                return await self._log.submit(command, timeout_s, SchemaResult)
             except Conflict:
                 if version or not left:
                     raise

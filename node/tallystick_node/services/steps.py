@@ -25,7 +25,6 @@ from tallystick_node.core.steps import (
     effect_key,
 )
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.commands import encode_request
 from tallystick_node.encoding.steps import (
     Failure,
     completed_mutation,
@@ -36,13 +35,7 @@ from tallystick_node.encoding.steps import (
 )
 from tallystick_node.services.add_operations import catch_up_for_adds, check_adds
 from tallystick_node.services.logs import WriteOptions
-from tallystick_node.services.replicated_log import (
-    Consistency,
-    ReadOptions,
-    ReplicatedLog,
-    page_items,
-    unwrap_outcome,
-)
+from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.pages import Page
 from tallystick_node.storage.state.steps import StepQueries, StepRead, StepReturnValue
@@ -187,7 +180,7 @@ class StepService:
         """End the current attempt at a step with its result, and change the state in the same entry.
 
         Raises:
-            Refused: as `end` and `LogService.append`.
+            Refused: as `end` and `ReplicatedLog.submit`.
             Unavailable: `BEHIND`, a member of the cluster has an older version.
         """
         if end.operations and end.refused_change:
@@ -301,4 +294,4 @@ class StepService:
         return self._log.read_or_stop(lambda: self._reads.results(target, after, items))
 
     async def _decide(self, command: StepCommand, write: WriteOptions, expected: type[OutcomeT]) -> OutcomeT:
-        return await self._log.decide(encode_request(command, write.key), write.timeout_s, expected)
+        return await self._log.submit(command, write.timeout_s, expected, key=write.key)

@@ -102,7 +102,7 @@ class TeamService:
         """Append to several logs of a namespace, to all or none.
 
         Raises:
-            Refused: as `LogService.append`; its metadata name the part. QuotaExceeded: the states are too large
+            Refused: as `ReplicatedLog.submit`; its metadata name the part. QuotaExceeded: the states are too large
                 together.
             Unavailable: nothing was written.
             Undecided: the transaction may have been committed; retry with the same key.
@@ -127,7 +127,7 @@ class TeamService:
             Unavailable: nothing was written; `BEHIND`, a member of the cluster has an older version.
             Undecided: as `transact`.
         """
-        await self._log.wait_version(self._version, _DELETIONS_SINCE, "deleting several agents at once", timeout_s)
+        await self._log.wait_version(_DELETIONS_SINCE, "deleting several agents at once", timeout_s)
         transaction = self._transaction(command.namespace, parts, command.actor) if parts else None
         command = with_key(replace(command, time_unix_ms=self._clock_ms(), transaction=transaction), key)
         encode_command(command)  # refuses what does not depend on state before the schema checks
@@ -152,7 +152,7 @@ class TeamService:
         """
         keyed = with_key(command, key)
         stamped = replace(keyed, time_unix_ms=self._clock_ms())
-        return await self._log.decide(encode_command(stamped), timeout_s, TeamCheckpointResult)
+        return await self._log.submit(stamped, timeout_s, TeamCheckpointResult)
 
     async def delete(self, command: DeleteTeamCheckpoint, timeout_s: float) -> TeamCheckpointDeleteResult:
         """Delete a team checkpoint. The time of `command` is set here.
@@ -162,7 +162,7 @@ class TeamService:
             Unavailable, Undecided: as `transact`.
         """
         stamped = replace(command, time_unix_ms=self._clock_ms())
-        return await self._log.decide(encode_command(stamped), timeout_s, TeamCheckpointDeleteResult)
+        return await self._log.submit(stamped, timeout_s, TeamCheckpointDeleteResult)
 
     async def get(self, namespace: str, name: str, read_from: ReadOptions) -> TeamCheckpointRecord:
         """Return a team checkpoint.
@@ -222,7 +222,7 @@ class TeamService:
     async def _state(self, target: Target, member: TeamMember) -> MemberState:
         try:
             head_seq = self._log.read_or_stop(lambda: self._reads.log(target)).seq
-            found = await self._log.looked_up_in_time(lambda: self._reads.state(target, AtSeq(member.seq)))
+            found = await self._log.read_or_stop_async(lambda: self._reads.state(target, AtSeq(member.seq)))
         except NotFound:
             return MemberState(member, None, 0)
         return MemberState(member, found.state if found.hash == member.hash else None, head_seq)

@@ -137,14 +137,14 @@ def test_targets_of_references_have_a_limit() -> None:
 async def test_older_nodes_get_only_schemas_that_they_read(
     version: int, document: JsonObject, *, is_refused: bool
 ) -> None:
-    proposed: list[bytes] = []
+    proposed: list[object] = []
 
-    async def decide(data: bytes, *_: object) -> None:
-        proposed.append(data)
+    async def submit(command: object, *_: object) -> None:
+        proposed.append(command)
 
     async def ready(_: object) -> None: ...
 
-    log = cast("ReplicatedLog", SimpleNamespace(decide=decide, ready=ready, read_or_stop=lambda look: look()))
+    log = cast("ReplicatedLog", SimpleNamespace(submit=submit, ready=ready, read_or_stop=lambda look: look()))
     reads = cast("SchemaQueries", SimpleNamespace(newest_version=lambda *_: None))
     service = SchemaService(log, reads, Validators(), lambda: 0, lambda: version)
     registering = service.register(

@@ -14,6 +14,7 @@ from tallystick_node.core.branches import Fork
 from tallystick_node.core.logs import AppendResult
 from tallystick_node.core.state_machine import Command
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import EntryApplier
 from tallystick_node.storage.state import past_states
 from tallystick_node.storage.state.database import Database
@@ -59,7 +60,7 @@ async def test_a_large_state_is_read_on_a_thread_before_it_is_changed(
         return inner(*arguments)
 
     monkeypatch.setattr(past_states, "rebuild", rebuild)
-    machine = EntryApplier(database, lambda events, position: None)
+    machine = EntryApplier(database, Feed(database.reads))
     replayed = database.replayed_mutations
     outcome, _ = await applied(machine, entry(database, append([set_op("/n", "1")]), checkpoint("c")))
     assert isinstance(outcome, AppendResult) and outcome.last_seq == STEPS + 1
@@ -70,13 +71,13 @@ async def test_a_large_state_is_read_on_a_thread_before_it_is_changed(
 
 
 async def test_small_states_and_new_agents_wait_for_nothing(database: Database) -> None:
-    machine = EntryApplier(database, lambda events, position: None)
+    machine = EntryApplier(database, Feed(database.reads))
     machine.apply(entry(database, append([set_op("/n", "2")], agent="small"), append([set_op("/n", "2")], agent="new")))
     assert database.reads.read_state(target("small"), Head()).state == b'{"n":2}'
 
 
 async def test_a_branch_of_a_large_agent_is_read_so_too(database: Database) -> None:
-    machine = EntryApplier(database, lambda events, position: None)
+    machine = EntryApplier(database, Feed(database.reads))
     machine.apply(entry(database, Fork(START_MS, target(), "side", None)))
     await applied(machine, entry(database, append([set_op("/n", "1")], branch="side")))
     assert database.reads.read_state(target(branch="side"), Head()).seq == STEPS + 1
@@ -84,7 +85,7 @@ async def test_a_branch_of_a_large_agent_is_read_so_too(database: Database) -> N
 
 async def test_what_cannot_be_kept_in_memory_is_applied_all_the_same(database: Database) -> None:
     """As two states that are larger than the cache together."""
-    machine = EntryApplier(database, lambda events, position: None)
+    machine = EntryApplier(database, Feed(database.reads))
     entries = entry(database, append([set_op("/n", "1")]))
     with pytest.raises(StateNotLoadedError) as waiting:
         machine.apply(entries)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import cast
 
 import pytest
 
@@ -13,9 +14,11 @@ from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseCommand,
 from tallystick_node.core.logs import DeleteAgent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.feed.feed import Feed
 from tallystick_node.services import lease_expiry as module
 from tallystick_node.services.applier import EntryApplier
-from tallystick_node.services.lease_expiry import STOOD_STILL_S, TICK_S, LeaseExpiryTask
+from tallystick_node.services.lease_expiry import BLOCKED_AFTER_S, TICK_S, LeaseExpiryTask
+from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.database import Database
 from tests.unit.storage.state.helpers import START_MS, append, set_op, target
 
@@ -23,21 +26,25 @@ TTL_S = 5.0
 
 
 class Stage:
-    """A node's keeper with what it stands on."""
+    """The task, and a stand-in for the replicated log."""
 
     def __init__(self, path: Path) -> None:
         self.now_s = 100.0
-        self.term: int | None = 1
+        self.leading_term: int | None = 1
         self.is_cut_off = False
         self.proposed = 0
         self.ended: list[tuple[str, LeaseChange, int]] = []
         self.database = Database.open(path)
-        self.machine = EntryApplier(
-            self.database, self._publish, lambda records: self.keeper.on_leases_changed(records)
-        )
-        self.keeper = LeaseExpiryTask(
-            self.database.reads.leases.held, self._propose, lambda: self.term, lambda: self.now_s, lambda: START_MS
-        )
+        self.machine = EntryApplier(self.database, Feed(self.database.reads))
+        self.keeper = LeaseExpiryTask(cast("ReplicatedLog", self), self.database.reads.leases, lambda: self.now_s)
+        self.machine.listeners.extend((self, self.keeper))
+        self.machine.lease_listeners.append(self.keeper)
+
+    def unix_ms(self) -> int:
+        return START_MS
+
+    def read_or_stop(self, look: Callable[[], object]) -> object:
+        return look()
 
     def decide(self, *commands: LeaseCommand | DeleteAgent) -> None:
         for command in commands:
@@ -56,18 +63,16 @@ class Stage:
     def _apply(self, data: bytes) -> None:
         self.machine.apply([CommittedEntry(self.machine.applied_index + 1, 1, (data,))])
 
-    async def _propose(self, data: bytes, _timeout_s: float) -> None:
+    async def propose(self, data: bytes, _timeout_s: float) -> None:
         self.proposed += 1
         if self.is_cut_off:
             raise Unavailable("no majority")
         self._apply(data)
 
-    def _publish(self, events: object, _position: int) -> None:
-        assert isinstance(events, list)
-        decided: list[Event] = events
+    def on_events(self, events: Sequence[Event]) -> None:
         self.ended += [
             (event.target.agent, event.change, event.epoch)
-            for event in decided
+            for event in events
             if isinstance(event, LeaseEvent) and event.change is not LeaseChange.ACQUIRED
         ]
 
@@ -103,14 +108,14 @@ async def test_a_renewal_begins_its_time_anew(stage: Stage) -> None:
 
 async def test_who_begins_to_lead_counts_all_that_are_held_anew(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "HELD_PAGE", 2)
-    stage.term = None
+    stage.leading_term = None
     stage.acquire("a", "b", "c", "d", "e")
     await stage.passes(10 * TTL_S)
     assert stage.proposed == 0
-    stage.term = 2
+    stage.leading_term = 2
     await stage.passes(TTL_S)
     assert stage.ended == []
-    stage.term = 3  # it ceased to lead in between
+    stage.leading_term = 3  # it ceased to lead in between
     await stage.passes(TTL_S)
     assert stage.ended == []
     await stage.passes(2 * TICK_S)
@@ -123,13 +128,13 @@ async def test_time_in_which_the_node_stood_still_does_not_count(stage: Stage) -
     stage.now_s += 100 * TTL_S
     await stage.keeper.expire_due()
     assert stage.proposed == 0
-    await stage.passes(TTL_S - STOOD_STILL_S - TICK_S)
+    await stage.passes(TTL_S - BLOCKED_AFTER_S - TICK_S)
     assert stage.proposed == 0
     await stage.passes(TICK_S)
     assert stage.ended == [("a", LeaseChange.EXPIRED, 1)]
 
 
-async def test_who_is_cut_off_proposes_again_and_ends_nothing_that_was_renewed(stage: Stage) -> None:
+async def test_who_is_cut_offproposes_again_and_ends_nothing_that_was_renewed(stage: Stage) -> None:
     await stage.passes(TICK_S)
     stage.acquire("a", "b")
     stage.is_cut_off = True
@@ -142,7 +147,7 @@ async def test_who_is_cut_off_proposes_again_and_ends_nothing_that_was_renewed(s
     assert stage.ended == [("b", LeaseChange.EXPIRED, 1)]
 
 
-async def test_what_ended_otherwise_is_not_proposed(stage: Stage) -> None:
+async def test_what_ended_otherwise_is_notproposed(stage: Stage) -> None:
     await stage.passes(TICK_S)
     stage.database.apply([(1, 1, [append([set_op("/n", "1")], agent="b")], None)])
     stage.acquire("a", "b")
@@ -164,7 +169,7 @@ async def test_a_shorter_time_of_the_next_holder_counts(stage: Stage) -> None:
 
 
 async def test_what_is_kept_is_bounded_by_what_is_held(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_VOID_SPARE", 10)
+    monkeypatch.setattr(module, "_SPARE_HEAP_ENTRIES", 10)
     await stage.passes(TICK_S)
     stage.acquire("held", ttl_s=3600)
     for epoch in range(1, 200):
@@ -178,7 +183,7 @@ async def test_a_snapshot_in_place_of_the_state_begins_anew(stage: Stage) -> Non
     await stage.passes(TICK_S)
     stage.acquire("a")
     await stage.passes(TTL_S - TICK_S)
-    stage.keeper.reset()
+    stage.machine.on_state_replaced()
     await stage.passes(TTL_S)
     assert stage.ended == []
     await stage.passes(2 * TICK_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import cast
 
 import pytest
 
@@ -14,6 +15,7 @@ from tallystick_node.core.state_machine import Command
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.services import payload_collection as module
 from tallystick_node.services.payload_collection import PayloadCollectionTask
+from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.database import Database
 from tests.unit.core.script_payloads import manifest, payload_of
 from tests.unit.storage.state.helpers import START_MS, append, apply_each, set_op, target
@@ -22,7 +24,7 @@ GRACE_S = 100.0
 
 
 class Stage:
-    """A node's keeper with what it stands on."""
+    """The task, and a stand-in for the replicated log."""
 
     def __init__(self, path: Path) -> None:
         self.now_ms = START_MS
@@ -30,9 +32,14 @@ class Stage:
         self.is_cut_off = False
         self.proposed: list[CollectPayloads] = []
         self.database = Database.open(path)
-        self.keeper = PayloadCollectionTask(
-            self.database.reads.payloads, self._propose, lambda: self.leads, lambda: self.now_ms, GRACE_S
-        )
+        self.keeper = PayloadCollectionTask(cast("ReplicatedLog", self), self.database.reads.payloads, GRACE_S)
+
+    @property
+    def leading_term(self) -> int | None:
+        return 1 if self.leads else None
+
+    def removal_unix_ms(self) -> int:
+        return self.now_ms
 
     def decide(self, *commands: Command) -> None:
         apply_each(self.database, *commands)
@@ -48,7 +55,7 @@ class Stage:
     def left(self, namespace: str = "demo") -> int:
         return len(self.database.reads.payloads.payloads(namespace, b"", 100).items)
 
-    async def _propose(self, data: bytes, _timeout_s: float) -> None:
+    async def propose(self, data: bytes, _timeout_s: float) -> None:
         (command,) = decode_commands(data)
         assert isinstance(command, CollectPayloads)
         self.proposed.append(command)
@@ -91,7 +98,7 @@ async def test_all_namespaces_are_looked_at(stage: Stage, monkeypatch: pytest.Mo
     assert [stage.left(name) for name in names] == [0] * 5
 
 
-async def test_a_look_proposes_so_many_and_goes_on_with_the_next(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lookproposes_so_many_and_goes_on_with_the_next(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "COLLECTED_AT_ONCE", 2)
     monkeypatch.setattr(module, "COLLECTIONS", 2)
     for name in ("a", "b", "c", "d", "e"):
@@ -102,7 +109,7 @@ async def test_a_look_proposes_so_many_and_goes_on_with_the_next(stage: Stage, m
     assert (stage.left(), len(stage.proposed)) == (0, 3)
 
 
-async def test_only_who_leads_proposes(stage: Stage) -> None:
+async def test_only_who_leadsproposes(stage: Stage) -> None:
     stage.put("one")
     stage.leads = False
     await stage.passes(GRACE_S + 1)
@@ -112,7 +119,7 @@ async def test_only_who_leads_proposes(stage: Stage) -> None:
     assert stage.left() == 0
 
 
-async def test_what_is_not_decided_is_proposed_again_with_the_next_look(stage: Stage) -> None:
+async def test_what_is_not_decided_isproposed_again_with_the_next_look(stage: Stage) -> None:
     stage.put("one")
     stage.put("one", "other")
     stage.is_cut_off = True

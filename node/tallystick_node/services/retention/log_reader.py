@@ -109,7 +109,7 @@ class LogReader:
         Raises:
             Refused: the mutations were removed.
         """
-        base = await self._log.looked_up_in_time(lambda: self._reads.state(target, AtSeq(anchor_seq)))
+        base = await self._log.read_or_stop_async(lambda: self._reads.state(target, AtSeq(anchor_seq)))
         upto_seq = min(upto_seq, anchor_seq + PART_MUTATIONS)
         mutations: list[MutationEvent] = []
         size_bytes, at = 0, anchor_seq

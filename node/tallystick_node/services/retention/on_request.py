@@ -76,7 +76,7 @@ class RequestedCompaction:
 
         Raises:
             Refused: NotFound (agent, branch, seq), Conflict (another log has the name now), Invalid.
-            Unavailable: `ARCHIVE_FAILED`; `BEHIND`, a member has an older version; or as `LogService.append`.
+            Unavailable: `ARCHIVE_FAILED`; `BEHIND`, a member has an older version; or as `ReplicatedLog.submit`.
             Undecided: the part may have been removed; retrying is safe.
         """
         check_target(request.target)

@@ -25,12 +25,10 @@ from tallystick_node.core.retention import (
     SetRetention,
 )
 from tallystick_node.core.types import LogRecord, Target
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.retention import RetentionQueries
 
-_ENDED_RUNS_SINCE: Final = 2
 _REMOVAL_ON_REQUEST_SINCE: Final = 3
 
 
@@ -57,10 +55,10 @@ class RetentionService:
 
         Raises:
             Refused: Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         command = SetRetention(self._clock_ms(), namespace, policy, actor)
-        return await self._log.decide(encode_command(command), timeout_s, RetentionResult)
+        return await self._log.submit(command, timeout_s, RetentionResult)
 
     async def policy(self, namespace: str, read_from: ReadOptions) -> RetentionRecord | None:
         """Return the retention policy of a namespace, or None if it was never set.
@@ -78,31 +76,14 @@ class RetentionService:
 
         Raises:
             Refused: NotFound (agent, branch, checkpoint), Compacted (its state was removed), Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; retrying is safe.
         """
         command = PinCheckpoint(self._clock_ms(), target, name, is_pinned, actor)
-        return await self._log.decide(encode_command(command), timeout_s, PinResult)
-
-    async def compact(
-        self, target: Target, below_seq: int, hash_: bytes, *, actor: str, timeout_s: float
-    ) -> CompactResult:
-        """Remove a log's own mutations before `below_seq`, up to the first one in use and to the limit of one command.
-
-        Args:
-            hash_: hash of the mutation before `below_seq`. It proves that the name still belongs to the same log.
-
-        Raises:
-            Refused: NotFound, Conflict (another log has the name now), Invalid.
-            Unavailable, Undecided: as `LogService.append`; retrying is safe.
-        """
-        command = CompactLog(
-            self._clock_ms(), target, below_seq, hash_, actor, removes_ended_runs=self._version() >= _ENDED_RUNS_SINCE
-        )
-        return await self._log.decide(encode_command(command), timeout_s, CompactResult)
+        return await self._log.submit(command, timeout_s, PinResult)
 
     async def wait_may_remove(self, what: str, timeout_s: float) -> None:
         """Raise `Unavailable` (`BEHIND`) unless every member can delete checkpoints and compact a log completely."""
-        await self._log.wait_version(self._version, _REMOVAL_ON_REQUEST_SINCE, what, timeout_s)
+        await self._log.wait_version(_REMOVAL_ON_REQUEST_SINCE, what, timeout_s)
 
     async def compact_completely(
         self, target: Target, last_seq: int, hash_: bytes, *, archive: str, actor: str, timeout_s: float
@@ -121,7 +102,7 @@ class RetentionService:
             is_complete=True,
             archive=archive,
         )
-        return await self._log.decide(encode_command(command), timeout_s, CompactResult)
+        return await self._log.submit(command, timeout_s, CompactResult)
 
     async def delete_checkpoints(
         self, command: DeleteCheckpoints, key: str, timeout_s: float
@@ -135,7 +116,7 @@ class RetentionService:
         """
         await self.wait_may_remove("deleting checkpoints", timeout_s)
         command = replace(command, time_unix_ms=self._clock_ms(), names=tuple(sorted(set(command.names))))
-        return await self._log.decide(encode_command(with_key(command, key)), timeout_s, CheckpointsDeleteResult)
+        return await self._log.submit(with_key(command, key), timeout_s, CheckpointsDeleteResult)
 
     def anchor(self, log: LogRecord) -> Anchor | None:
         """Return the newest removed mutation of a log as this node has applied it, or None if nothing was removed."""

@@ -15,19 +15,21 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from tallystick._shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
 from tallystick_node.access.active_rules import without_recheck
-from tallystick_node.core.retention import CompactResult, RetentionPolicy
+from tallystick_node.core.retention import CompactLog, CompactResult, RetentionPolicy
 from tallystick_node.core.types import LogRecord, Target
+from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.archive.writer import ArchiveWriter
 from tallystick_node.services.retention.log_reader import PART_MUTATIONS, LogReader
 from tallystick_node.services.retention.plan import Plan, is_bounded
+from tallystick_node.versions import Since
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 LOGS_REPORTED: Final = 1000
 """Maximum number of logs listed in one response to a requested run."""
@@ -41,24 +43,6 @@ DECIDE_TIMEOUT_S: Final = 5.0
 _PAGE: Final = 200
 
 T = TypeVar("T")
-
-
-class Time(Protocol):
-    """Cluster time."""
-
-    def unix_ms(self) -> int:
-        """Return the time for timestamps."""
-
-    def removal_unix_ms(self) -> int | None:
-        """Return the time for ages, or None if nothing may be removed by age now."""
-
-
-class Compact(Protocol):
-    """Removes mutations of a log, as `RetentionService.compact` does."""
-
-    async def __call__(
-        self, target: Target, below_seq: int, hash_: bytes, *, actor: str, timeout_s: float
-    ) -> CompactResult: ...
 
 
 @dataclass(slots=True)
@@ -108,7 +92,7 @@ class RunProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _RequestedRun:
     """A requested run, and its results that no response has returned yet."""
 
     task: asyncio.Task[None]
@@ -119,32 +103,27 @@ class RetentionTask:
     """Background task that applies retention policies.
 
     Args:
-        leading: returns the Raft term that this node leads, or None.
         every_s: pause between two runs.
         actor: author of the removals, as events name it.
     """
 
     def __init__(
         self,
-        looks: LogReader,
+        log: ReplicatedLog,
+        log_reader: LogReader,
         archiving: ArchiveWriter,
-        compact: Compact,
-        leading: Callable[[], int | None],
-        time: Time,
         *,
         every_s: float,
         actor: str,
     ) -> None:
-        self._log_reader = looks
+        self._log = log
+        self._log_reader = log_reader
         self._archiving = archiving
-        self._compact = compact
-        self._leading = leading
-        self._time = time
         self._every_s = every_s
         self._actor = actor
         self._one_at_a_time = asyncio.Lock()
         self._alone: asyncio.Task[object] | None = None
-        self._asked: dict[tuple[str, str], _Asked] = {}
+        self._requested: dict[tuple[str, str], _RequestedRun] = {}
         self._failures: dict[str, tuple[int, str]] = {}
         """By archive name: the Raft term of the last failure, and its reason."""
         self.retained = RetentionTotals()
@@ -152,7 +131,7 @@ class RetentionTask:
     @property
     def failing_archives(self) -> dict[str, str]:
         """Failures of archives that policies name, with the reason, since this node became leader."""
-        term = self._leading()
+        term = self._log.leading_term
         failures = {name: why for name, (failed_in, why) in sorted(self._failures.items()) if failed_in == term}
         if not failures:
             return failures
@@ -164,7 +143,7 @@ class RetentionTask:
         try:
             await self._run()
         finally:
-            for asked in self._asked.values():
+            for asked in self._requested.values():
                 asked.task.cancel()
             if self._alone is not None:
                 self._alone.cancel()
@@ -184,11 +163,11 @@ class RetentionTask:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(self._every_s)
-            if self._leading() is not None:
+            if self._log.leading_term is not None:
                 try:
                     await self.run_all()
                 except TallystickError as error:  # the next run retries
-                    log.info("retention was interrupted", extra={"event": "retention_stopped", "why": str(error)})
+                    logger.info("retention was interrupted", extra={"event": "retention_stopped", "why": str(error)})
 
     async def run_all(self) -> None:
         """Run all policies once.
@@ -199,10 +178,10 @@ class RetentionTask:
         """
         self._term()
         for record in self._log_reader.policies():
-            async with aclosing(self._each(record.namespace, "", record.policy)) as done:
+            async with aclosing(self._retain_all(record.namespace, "", record.policy)) as done:
                 async for _ in done:
                     pass
-        self.retained.run_unix_ms = self._time.unix_ms()
+        self.retained.run_unix_ms = self._log.unix_ms()
 
     async def run_now(self, namespace: str, prefix: str, timeout_s: float) -> RunProgress:
         """Run a namespace's policy for agents with a name prefix; return the results after `timeout_s` at most.
@@ -216,36 +195,36 @@ class RetentionTask:
         """
         self._term()
         key = (namespace, prefix)
-        asked = self._asked.get(key) or self._start_run(key)
+        asked = self._requested.get(key) or self._start_run(key)
         await asyncio.wait((asked.task,), timeout=timeout_s)
         logs = asked.results[:]
         asked.results.clear()
         if not asked.task.done():
             return RunProgress(logs, more=True)
-        if self._asked.get(key) is asked:
-            del self._asked[key]
+        if self._requested.get(key) is asked:
+            del self._requested[key]
         await asked.task
         return RunProgress(logs)
 
-    def _start_run(self, key: tuple[str, str]) -> _Asked:
+    def _start_run(self, key: tuple[str, str]) -> _RequestedRun:
         """Start a requested run. Finished runs are kept for their callers until their number reaches the limit."""
-        if len(self._asked) >= RUNS_ASKED:
-            self._asked = {key: asked for key, asked in self._asked.items() if not asked.task.done()}
-        if len(self._asked) >= RUNS_ASKED:
+        if len(self._requested) >= RUNS_ASKED:
+            self._requested = {key: asked for key, asked in self._requested.items() if not asked.task.done()}
+        if len(self._requested) >= RUNS_ASKED:
             raise Overloaded("too many retention runs are waiting; retry later")
         results: list[LogRetained] = []
         task = asyncio.create_task(self._report_results(*key, results), context=without_recheck())
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
-        self._asked[key] = asked = _Asked(task, results)
+        self._requested[key] = asked = _RequestedRun(task, results)
         return asked
 
     async def _report_results(self, namespace: str, prefix: str, results: list[LogRetained]) -> None:
-        async with aclosing(self._each(namespace, prefix, self._log_reader.policy(namespace))) as each:
+        async with aclosing(self._retain_all(namespace, prefix, self._log_reader.policy(namespace))) as each:
             async for done in each:
                 if done is not None and len(results) < LOGS_REPORTED:
                     results.append(done)
 
-    async def _each(
+    async def _retain_all(
         self, namespace: str, prefix: str, policy: RetentionPolicy
     ) -> AsyncGenerator[LogRetained | None, None]:
         """Remove old mutations of each log; yield its result, or None if there was nothing to remove."""
@@ -257,18 +236,18 @@ class RetentionTask:
             page = self._log_reader.logs(namespace, prefix, after, _PAGE)
             for record in page.items:
                 async with self._one_at_a_time:
-                    done = await self._log(record, policy, broken)
+                    done = await self._retain(record, policy, broken)
                 yield done
                 await asyncio.sleep(0)
             if not page.more:
                 return
             after = page.items[-1].target
 
-    async def _log(self, record: LogRecord, policy: RetentionPolicy, broken: set[str]) -> LogRetained | None:
+    async def _retain(self, record: LogRecord, policy: RetentionPolicy, broken: set[str]) -> LogRetained | None:
         """Remove old mutations of a log. Archives in `broken` failed earlier in this run and are skipped."""
         term = self._term()
         try:
-            planned = await self._log_reader.plan_log(record, policy, self._time.removal_unix_ms())
+            planned = await self._log_reader.plan_log(record, policy, self._log.removal_unix_ms())
         except NotFound:  # it was deleted meanwhile
             return None
         if not planned.mutations:
@@ -300,11 +279,13 @@ class RetentionTask:
             else:
                 last_seq = min(planned.upto_seq, anchor_seq + PART_MUTATIONS)
                 last_hash = self._log_reader.hash_at(target, last_seq)
-            if self._leading() != term:
+            if self._log.leading_term != term:
                 raise NoLeader("another node became leader meanwhile")
-            outcome = await self._compact(
-                target, last_seq + 1, last_hash, actor=self._actor, timeout_s=DECIDE_TIMEOUT_S
+            removes_runs = self._log.version >= Since.ENDED_RUNS
+            command = CompactLog(
+                self._log.unix_ms(), target, last_seq + 1, last_hash, self._actor, removes_ended_runs=removes_runs
             )
+            outcome = await self._log.submit(command, DECIDE_TIMEOUT_S, CompactResult)
             anchor_seq = outcome.anchor_seq
             done.first_seq = anchor_seq + 1
             done.mutations += outcome.mutations
@@ -322,9 +303,9 @@ class RetentionTask:
         if done.failure:
             namespace, agent, branch = done.target
             retained.failure = f"{namespace}/{agent}/{branch}: {done.failure}"
-            retained.failed_unix_ms = self._time.unix_ms()
+            retained.failed_unix_ms = self._log.unix_ms()
         if done.mutations:
-            log.info(
+            logger.info(
                 "removed old mutations of a log",
                 extra={
                     "event": "log_compacted",
@@ -338,7 +319,7 @@ class RetentionTask:
             )
 
     def _term(self) -> int:
-        term = self._leading()
+        term = self._log.leading_term
         if term is None:
             raise NoLeader("this node is not the leader, which runs retention")
         return term
