@@ -15,9 +15,8 @@ from tallystick.v1 import state_pb2
 from tallystick_node.access.active_rules import RECHECK, ActiveRules
 from tallystick_node.access.authentication import Authenticator
 from tallystick_node.access.guard import Guard
-from tallystick_node.api.call_methods import CallContext, Caller
-from tallystick_node.api.guard.callers import principal_of
-from tallystick_node.api.guard.handlers import GuardedMethods
+from tallystick_node.api.calls import CallContext, Caller
+from tallystick_node.api.guard.handlers import GuardedMethods, principal_of
 from tests.cluster.harness.access import grant, make_certs
 from tests.unit.access.audit.helpers import running
 

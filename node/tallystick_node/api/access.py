@@ -11,15 +11,16 @@ from tallystick_node.access.identity import Identity
 from tallystick_node.access.rules import ANYONE, Rules
 from tallystick_node.api import calls
 from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers
-from tallystick_node.api.revisions import position_of, revision
+from tallystick_node.api.headers import Headers, position_of, revision
 from tallystick_node.core.access import changed_meanwhile
 from tallystick_node.core.json_values import canonical_json
 from tallystick_node.services.access import AccessService
 
 
-class AccessServicer(access_pb2_grpc.AccessServiceServicer):
+class AccessServicer(calls.Servicer, access_pb2_grpc.AccessServiceServicer):
     """Implements `tallystick.v1.AccessService`. The guard admits only callers with an identity, so none without TLS."""
+
+    add_to = access_pb2_grpc.add_AccessServiceServicer_to_server
 
     def __init__(self, service: AccessService, headers: Headers) -> None:
         self._service = service

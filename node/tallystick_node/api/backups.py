@@ -31,13 +31,15 @@ class BackupSource(Protocol):
         """Open the parts of a backup file. Leaving the context removes the temporary copies."""
 
 
-class BackupServicer(backup_pb2_grpc.BackupServiceServicer):
+class BackupServicer(calls.Servicer, backup_pb2_grpc.BackupServiceServicer):
     """Implements `tallystick.v1.BackupService`.
 
     Args:
         at_once: maximum number of backups at a time.
         stall_s: maximum time that a client may take to read a part.
     """
+
+    add_to = backup_pb2_grpc.add_BackupServiceServicer_to_server
 
     def __init__(self, source: BackupSource, *, at_once: int, stall_s: float) -> None:
         self._source = source

@@ -5,9 +5,8 @@ from __future__ import annotations
 from tallystick.errors import Invalid
 from tallystick.v1 import branch_pb2, branch_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
-from tallystick_node.api.revisions import position_of
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers, position_of
 from tallystick_node.core.types import MAIN, Target
 from tallystick_node.services.branches import BranchService
 from tallystick_node.services.logs import WriteOptions
@@ -19,8 +18,10 @@ WriteRequest = (
 )
 
 
-class BranchServicer(branch_pb2_grpc.BranchServiceServicer):
+class BranchServicer(calls.Servicer, branch_pb2_grpc.BranchServiceServicer):
     """Implements `tallystick.v1.BranchService`."""
+
+    add_to = branch_pb2_grpc.add_BranchServiceServicer_to_server
 
     def __init__(self, branches: BranchService, merges: MergeService, headers: Headers) -> None:
         self._branches = branches

@@ -1,29 +1,133 @@
-"""Runs the calls that arrive over one client connection, and collects their responses.
+"""Runs the calls that arrive over call streams, alone or in groups, and limits how many calls a node serves at once.
 
-Each call runs in its own task, so a slow one does not delay others. Calls of methods with a `Together` are handled with
-those of other connections (`call_groups`).
-
-- A call counts as running until its response is taken for sending, so a client that does not read its responses reaches
-  the limit.
-- Large responses are sent in parts, after small ones, so that they do not delay them.
+A call runs in a task of its own, so that a slow one does not delay others. The exception are methods with a `Together`:
+their calls that arrive in one pass of the event loop, from all connections, are handled as a group. Appends become one
+proposal, and reads of newest states wait once for a confirmation from the leader. So a call costs about the same
+whether one client makes many calls or many clients make one each.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
+from tallystick.errors import Invalid, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.v1 import calls_pb2
 from tallystick_node.api import limits
-from tallystick_node.api.call_groups import CallGroups
-from tallystick_node.api.call_limit import CallLimit
-from tallystick_node.api.call_methods import Call, CallContext, Caller, Method, Together
-from tallystick_node.api.calls import status_of
+from tallystick_node.api.calls import (
+    CallContext,
+    Caller,
+    Context,
+    Method,
+    Together,
+    abort,
+    bug,
+    status_of,
+)
+
+log = logging.getLogger(__name__)
+
+_LOG_EVERY_S: Final = 60.0
+
+_ALWAYS_SERVED: Final = ("/grpc.health.v1.Health/", "/tallystick.v1.ClusterService/", "/tallystick.v1.CallService/")
+"""Health checks and calls about the node itself are never refused, so that a busy node does not seem to be down."""
+
+_Key: TypeAlias = tuple[str, Hashable]
+"""Path of a method, and the key of its requests."""
+
+
+class Call(NamedTuple):
+    """A decoded call. `size_bytes` is the size of its request."""
+
+    id: int
+    path: str
+    request: Any
+    ends_s: float
+    size_bytes: int
+
+
+class CallLimit(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # it is generic in the stubs alone
+    """Counts and limits the calls of one server.
+
+    A refused call gets a reason and a delay for its retry. gRPC's own limit gives neither, so it is set higher and
+    applies only to extreme load. A gRPC stream counts while it is open. Of a call stream, each running call counts.
+
+    Attributes:
+        clients: connections with running calls.
+        refused: calls refused since the start.
+    """
+
+    def __init__(self, max_calls: int) -> None:
+        self._max_calls = max_calls
+        self._calls = 0
+        self.clients = 0
+        self.refused = 0
+        self._logged_s = -math.inf
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any]]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> grpc.RpcMethodHandler[Any, Any]:
+        """Count a call, or refuse it. The task that runs this also serves the call, so both end together."""
+        handler = await continuation(handler_call_details)
+        if handler is None or handler_call_details.method.startswith(_ALWAYS_SERVED):
+            return handler
+        if self.is_reached(handler_call_details.method):
+            # The request is read before the refusal, because some clients report a reset stream as a cancelled call.
+            if handler.request_streaming:
+                return grpc.stream_stream_rpc_method_handler(self._refuse)
+            return grpc.unary_unary_rpc_method_handler(self._refuse)
+        task = asyncio.current_task()
+        if task is not None:
+            self.add()
+            task.add_done_callback(lambda _: self.remove())
+        return handler
+
+    def is_reached(self, method: str, in_flight: int | None = None) -> bool:
+        """Return whether a call of this method must be refused.
+
+        Args:
+            in_flight: running calls of the same client, or None if unknown.
+        """
+        if self._calls < self._max_calls or method.startswith(_ALWAYS_SERVED):
+            return False
+        # A client is served up to its share even if others have used up the limit. So up to twice the limit can run.
+        return in_flight is None or in_flight >= self._max_calls // max(1, self.clients)
+
+    def add(self) -> None:
+        """Count a call that starts."""
+        self._calls += 1
+
+    def remove(self) -> None:
+        """Remove a call that has ended."""
+        self._calls -= 1
+
+    def refusal(self) -> Overloaded:
+        """Count a refused call, and return its error. Clients retry silently, so refusals are logged once a minute."""
+        self.refused += 1
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._logged_s + _LOG_EVERY_S:
+            self._logged_s = now_s
+            log.warning(
+                "calls are refused, since max_concurrent_calls is reached; each open watch counts as a call",
+                extra={"event": "calls_refused", "limit": self._max_calls, "refused": self.refused},
+            )
+        return Overloaded(
+            f"this node already serves {self._max_calls} calls, the maximum (max_concurrent_calls)",
+            advice="Make fewer calls at once, or raise that setting. Each open watch counts as a call.",
+        )
+
+    async def _refuse(self, _request: object, context: Context) -> NoReturn:
+        await abort(context, self.refusal())
 
 
 class Methods:
@@ -38,11 +142,14 @@ class Methods:
     def __init__(self, unary: Mapping[str, Method], together: Mapping[str, Together], limit: CallLimit) -> None:
         self.unary = unary
         self.limit = limit
-        self.groups = CallGroups(unary, together, limit)
+        self.groups = _CallGroups(unary, together, limit)
 
 
 class CallDispatch:
     """The calls of one connection.
+
+    A call counts as running until its response is taken for sending, so a client that does not read its responses
+    reaches the limit.
 
     Args:
         on_results: called when there are results to send, or the last call has ended.
@@ -126,7 +233,7 @@ class CallDispatch:
                 size_bytes += len(result.status_details)
                 message.results.append(result)
             self._end(call_id)
-        for _ in range(len(self._large)):
+        for _ in range(len(self._large)):  # after the small ones and in parts, so that they do not delay them
             if size_bytes >= limits.RESULTS_BYTES:
                 break
             call_id, left = self._large.popleft()
@@ -167,7 +274,7 @@ class CallDispatch:
         elif isinstance(running, asyncio.Task):
             running.cancel()
 
-    # The methods of `call_groups.Client`.
+    # For `_CallGroups`
 
     def is_awaited(self, call_id: int) -> bool:
         """Whether the client still waits for a call."""
@@ -219,3 +326,175 @@ class CallDispatch:
     def _put(self, result: calls_pb2.CallResult | tuple[int, bytes]) -> None:
         self._small.append(result)
         self._on_results()
+
+
+class _CallGroups:
+    """The waiting calls of all connections of a server.
+
+    - Clients take turns: a group has an equal number of calls of each client that has calls waiting.
+    - Each client may have only its share of calls in running groups, so that it does not delay other clients.
+    - A group is cancelled only when the connections of all its calls have ended.
+    """
+
+    def __init__(self, unary: Mapping[str, Method], together: Mapping[str, Together], limit: CallLimit) -> None:
+        self._unary = unary
+        self._together = together
+        self._limit = limit
+        self._queues: dict[_Key, _Queue] = {}
+
+    def key_of(self, path: str, request: object, client: CallDispatch) -> Hashable | None:
+        """Return the key for `add`, or None if the call must be handled alone."""
+        together = self._together.get(path)
+        return None if together is None else together.key(request, client)
+
+    def add(self, request_key: Hashable, client: CallDispatch, call: Call) -> None:
+        """Queue a call. Its group starts at the end of this pass of the event loop."""
+        key = (call.path, request_key)
+        queue = self._queues.get(key)
+        if queue is None:
+            queue = self._queues[key] = _Queue()
+        turn = queue.clients.get(client)
+        if turn is None:
+            turn = queue.clients[client] = _Turn(client)
+        turn.waiting.append(call)
+        if not turn.is_next:
+            turn.is_next = True
+            queue.turns.append(turn)
+            self._schedule(key, queue)
+
+    def _schedule(self, key: _Key, queue: _Queue) -> None:
+        if queue.turns and not queue.is_scheduled:
+            queue.is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_group, key)
+
+    def _start_group(self, key: _Key) -> None:
+        """Start a group of waiting calls, and schedule the next one."""
+        queue = self._queues[key]
+        queue.is_scheduled = False
+        group = self._take_group(queue)
+        if group.calls:
+            if len(group.calls) == 1:
+                task = group.turns[0].client.run_alone(group.calls[0])
+            else:
+                task = asyncio.get_running_loop().create_task(self._handle(group), name="calls")
+                group.start(task)
+            task.add_done_callback(lambda _: self._end_group(key, group))
+        self._schedule_or_delete(key, queue)
+
+    def _take_group(self, queue: _Queue) -> _Group:
+        group, now_s = _Group(), asyncio.get_running_loop().time()
+        share = limits.TOGETHER * max(1, limits.GROUPS // max(1, self._limit.clients))
+        of_each = max(1, limits.TOGETHER // len(queue.turns)) if queue.turns else 0
+        while queue.turns and not group.is_full:
+            turn = queue.turns.popleft()
+            most = min(share, turn.running + of_each)
+            while turn.waiting and turn.running < most and not group.is_full:
+                call = turn.waiting.popleft()
+                if not turn.client.is_awaited(call.id):
+                    continue
+                if call.ends_s < now_s + limits.TOGETHER_FROM_S:
+                    turn.client.run_alone(call)
+                else:
+                    group.add(turn, call)
+            turn.is_next = bool(turn.waiting) and turn.running < share
+            if turn.is_next:
+                queue.turns.append(turn)
+            elif turn.is_unused:
+                del queue.clients[turn.client]
+        return group
+
+    def _end_group(self, key: _Key, group: _Group) -> None:
+        queue = self._queues[key]
+        for turn in group.turns:
+            turn.running -= 1
+        for turn in dict.fromkeys(group.turns):
+            if turn.waiting and not turn.is_next:
+                turn.is_next = True
+                queue.turns.append(turn)
+            elif turn.is_unused:
+                del queue.clients[turn.client]
+        self._schedule_or_delete(key, queue)
+
+    def _schedule_or_delete(self, key: _Key, queue: _Queue) -> None:
+        """Schedule the next group, or delete an unused queue."""
+        self._schedule(key, queue)
+        if not queue.clients:
+            del self._queues[key]
+
+    async def _handle(self, group: _Group) -> None:
+        path, ends_s = group.calls[0].path, min(call.ends_s for call in group.calls)
+        contexts = {turn: CallContext(turn.client.caller, ends_s) for turn in dict.fromkeys(group.turns)}
+        by_call = cast("list[Context]", [contexts[turn] for turn in group.turns])
+        try:
+            responses = await self._together[path].handle([call.request for call in group.calls], by_call)
+        except TallystickError as error:
+            responses = [error] * len(group.calls)
+        except Exception:  # noqa: BLE001 - as in `calls.unary`
+            responses = [bug()] * len(group.calls)
+        serialize = self._unary[path].serialize
+        for turn, call, response in zip(group.turns, group.calls, responses, strict=True):
+            if isinstance(response, TallystickError):
+                turn.client.fail(call.id, response)
+            else:
+                turn.client.answer(call.id, serialize(response))
+
+
+@dataclass(slots=True, eq=False)
+class _Turn:
+    """Calls of one client with the same key.
+
+    Attributes:
+        running: calls in running groups.
+        is_next: whether the client is in `_Queue.turns`.
+    """
+
+    client: CallDispatch
+    waiting: deque[Call] = field(default_factory=deque)
+    running: int = 0
+    is_next: bool = False
+
+    @property
+    def is_unused(self) -> bool:
+        return not (self.waiting or self.running)
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Calls with the same key. `turns`: clients whose calls can start."""
+
+    clients: dict[CallDispatch, _Turn] = field(default_factory=dict)
+    turns: deque[_Turn] = field(default_factory=deque)
+    is_scheduled: bool = False
+
+
+class _Group:
+    """Calls that are handled in one task."""
+
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self.turns: list[_Turn] = []
+        """The client of each call."""
+        self.size_bytes = 0
+        self._left = 0
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.calls) >= limits.TOGETHER or self.size_bytes >= limits.TOGETHER_BYTES
+
+    def add(self, turn: _Turn, call: Call) -> None:
+        turn.running += 1
+        self.turns.append(turn)
+        self.calls.append(call)
+        self.size_bytes += call.size_bytes
+
+    def start(self, task: asyncio.Task[None]) -> None:
+        self._task = task
+        for turn, call in zip(self.turns, self.calls, strict=True):
+            turn.client.start_in_group(call.id, self.leave)
+
+    def leave(self) -> None:
+        """Cancel the task once nobody waits for any of the calls."""
+        self._left += 1
+        if self._left == len(self.calls) and self._task is not None:
+            self._task.cancel()

@@ -1,4 +1,4 @@
-"""Shared by all gRPC services: error statuses, timeouts and client names.
+"""Shared by all servicers: their base classes, the context of a call, its options, and error statuses.
 
 Errors of `tallystick.errors` are sent with their status and `google.rpc.ErrorInfo`. Other exceptions are bugs: they are
 logged with a traceback and sent as INTERNAL without details.
@@ -6,10 +6,11 @@ logged with a traceback and sent as INTERNAL without details.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any, Final, NoReturn, Protocol, TypeAlias, TypeVar, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar, cast
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -18,10 +19,13 @@ from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
 from tallystick.errors import ERROR_DOMAIN, REASONS, Overloaded, TallystickError, sent_metadata
+from tallystick.v1 import common_pb2
 from tallystick_node.access.guard import Principal
 from tallystick_node.access.identity import CERTIFICATE, CLIENT_SUFFIX
 from tallystick_node.access.permissions import Permissions
-from tallystick_node.api.revisions import History, revisions_are_of
+from tallystick_node.api.headers import Headers, position_in, revisions_are_of
+from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
+from tallystick_node.storage.state.queries import StateQueries
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +38,11 @@ ANSWER_BEFORE: Final = 0.9
 _TRAILER_BYTES: Final = 6 * 1024
 """Size of an error's message and details. gRPC refuses trailers above 8 KiB, at random at first."""
 _RETRY_AFTER_MS: Final = 100
+_DETAILS: Final = "grpc-status-details-bin"
+_CONSISTENCIES: Final = {
+    common_pb2.CONSISTENCY_SESSION: Consistency.SESSION,
+    common_pb2.CONSISTENCY_LOCAL: Consistency.LOCAL,
+}
 _STATUS_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -51,21 +60,92 @@ class KnownContext:
     reason: str = ""
 
 
-class _Headers(Protocol):
-    """The attributes of `Headers` that are used here."""
+class Caller:
+    """Identity of a client, from the gRPC stream to which its connection belongs."""
 
-    @property
-    def history(self) -> History: ...
-
-
-class Service(Protocol):
-    """A gRPC service with decorated methods."""
-
-    @property
-    def _headers(self) -> _Headers: ...
+    def __init__(self, stream: Context, principal: Principal | None = None) -> None:
+        self.principal = principal
+        self.peer = stream.peer()
+        self.auth_context = stream.auth_context()
+        self.metadata = stream.invocation_metadata()
 
 
-Self = TypeVar("Self", bound=Service)
+class CallContext(KnownContext):
+    """The part of `grpc.aio.ServicerContext` that servicers use, for a call that came over a call stream."""
+
+    def __init__(self, caller: Caller, ends_s: float) -> None:
+        self._caller = caller
+        self.principal = caller.principal
+        self._loop = asyncio.get_running_loop()
+        self._ends_s = ends_s
+        self.status: tuple[int, str, bytes] = (grpc.StatusCode.UNKNOWN.value[0], "", b"")
+
+    def time_remaining(self) -> float:
+        """Return the seconds until the deadline, at least 0."""
+        return max(0.0, self._ends_s - self._loop.time())
+
+    def peer(self) -> str:
+        """Return the client's address."""
+        return self._caller.peer
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
+        """Return the names in the client's certificate."""
+        return self._caller.auth_context
+
+    def invocation_metadata(self) -> Any:
+        """Return the metadata of the stream."""
+        return self._caller.metadata
+
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        """End the call with a status."""
+        self.status = (code.value[0], details, dict(trailing_metadata).get(_DETAILS, b""))
+        raise grpc.aio.AbortError
+
+
+class Method(NamedTuple):
+    """A unary method as gRPC's generated code registers it."""
+
+    handle: Callable[[Any, Any], Awaitable[Any]]
+    parse: Callable[[bytes], Any]
+    serialize: Callable[[Any], bytes]
+
+
+class Together(NamedTuple):
+    """Handles several requests of one method together, also of different clients.
+
+    Attributes:
+        key: returns a key for a request and its client; requests with equal keys are handled together, and those with
+            None alone. The key contains the client if the request may wait for something that others need not wait for.
+        handle: returns a response or an error for each request. There is a context for each.
+    """
+
+    key: Callable[[Any, object], Hashable | None]
+    handle: Callable[[Sequence[Any], Sequence[Context]], Awaitable[Sequence[Any]]]
+
+
+class Servicer:
+    """Base of the gRPC services for clients. `runtime/assembly.py` lists them, and `guard/rights.py` their methods."""
+
+    add_to: Callable[..., None]
+    """The generated function `add_..._to_server` of the service."""
+
+    _headers: Headers
+
+    def together(self) -> Mapping[str, Together]:
+        """Return the methods whose calls can be handled in groups, by path."""
+        return {}
+
+
+class StoreServicer(Servicer):
+    """A servicer that submits commands to the replicated log, and queries the state that this node has applied."""
+
+    def __init__(self, log: ReplicatedLog, reads: StateQueries, headers: Headers) -> None:
+        self._log = log
+        self._reads = reads
+        self._headers = headers
+
+
+Self = TypeVar("Self", bound=Servicer)
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 
@@ -74,6 +154,16 @@ def timeout_s(context: Context) -> float:
     """Return how long a call may wait, in seconds."""
     remaining = context.time_remaining()
     return MAX_TIMEOUT_S if remaining is None else max(0.0, min(remaining * ANSWER_BEFORE, MAX_TIMEOUT_S))
+
+
+def consistency_of(options: common_pb2.ReadOptions) -> Consistency:
+    """Return the consistency that a read request asks for."""
+    return _CONSISTENCIES.get(options.consistency, Consistency.LINEARIZABLE)
+
+
+def read_options(options: common_pb2.ReadOptions, context: Context) -> ReadOptions:
+    """Return the consistency and time limit of a read request."""
+    return ReadOptions(consistency_of(options), position_in(options.session), timeout_s(context))
 
 
 def principal(context: object) -> Principal | None:
@@ -145,7 +235,7 @@ async def abort(context: Context | KnownContext, error: TallystickError) -> NoRe
     if isinstance(context, KnownContext):
         context.reason = error.reason
     code, message, details = status_of(error)
-    await cast("Context", context).abort(_STATUS_CODES[code], message, (("grpc-status-details-bin", details),))
+    await cast("Context", context).abort(_STATUS_CODES[code], message, ((_DETAILS, details),))
     raise AssertionError("abort raises")
 
 

@@ -8,15 +8,17 @@ from typing import TypeAlias
 
 from tallystick.v1 import causality_pb2, causality_pb2_grpc, common_pb2, step_pb2
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.core.types import Target
 from tallystick_node.services.causality import CausalityService, Changes, ComparisonResult
 from tallystick_node.storage.state.causality import ObservationEdge, QueriedMutation
 
 
-class CausalityServicer(causality_pb2_grpc.CausalityServiceServicer):
+class CausalityServicer(calls.Servicer, causality_pb2_grpc.CausalityServiceServicer):
     """Implements `tallystick.v1.CausalityService`."""
+
+    add_to = causality_pb2_grpc.add_CausalityServiceServicer_to_server
 
     def __init__(self, causality: CausalityService, headers: Headers) -> None:
         self._causality = causality

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from tallystick.errors import Invalid, NoLeader, Reason
@@ -13,14 +13,17 @@ from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
 from tallystick_node.config.parsers import read_endpoint, read_node_id
 from tallystick_node.consensus.members import Member, Members
+from tallystick_node.services.replicated_log import ReplicatedLog
 
 
-class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
+class ClusterServicer(calls.Servicer, cluster_pb2_grpc.ClusterServiceServicer):
     """Implements `tallystick.v1.ClusterService`.
 
     Args:
         status: returns the status without its header.
     """
+
+    add_to = cluster_pb2_grpc.add_ClusterServiceServicer_to_server
 
     def __init__(self, status: Callable[[], cluster_pb2.StatusResponse], headers: Headers) -> None:
         self._status = status
@@ -62,14 +65,16 @@ Described = Callable[[Members], Sequence[cluster_pb2.Member]]
 """Returns the messages of members, with their connection and progress as this node sees them."""
 
 
-class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
+class MemberServicer(calls.Servicer, cluster_pb2_grpc.MemberServiceServicer):
     """Implements `tallystick.v1.MemberService`.
 
     Args:
         has_peers: False for the only node of a store in a folder, whose members cannot change.
         lacks_tls: the node is encrypted and has no TLS, so it must stay the only member.
-        recheck: `ReplicatedLog.recheck_newest`, since these changes are no commands that carry the position of rules.
+        log: checks calls against the newest access rules, since these changes are no commands that carry a position.
     """
+
+    add_to = cluster_pb2_grpc.add_MemberServiceServicer_to_server
 
     def __init__(
         self,
@@ -79,12 +84,12 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
         *,
         has_peers: bool = True,
         lacks_tls: bool = False,
-        recheck: Callable[[float], Awaitable[None]] | None = None,
+        log: ReplicatedLog | None = None,
     ) -> None:
         self._control = control
         self._has_peers = has_peers
         self._lacks_tls = lacks_tls
-        self._recheck = recheck
+        self._log = log
         self._describe = describe
         self._headers = headers
 
@@ -125,8 +130,8 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
     ) -> cluster_pb2.TransferLeadershipResponse:
         to = _checked("to_node_id", read_node_id, request.to_node_id) if request.to_node_id else None
         try:
-            if self._recheck is not None:
-                await self._recheck(calls.timeout_s(context))
+            if self._log is not None:
+                await self._log.recheck_newest(calls.timeout_s(context))
             leader_id = await self._control.transfer_leadership(to, calls.timeout_s(context))
         except NoLeader as error:  # tell the client which node to ask
             error.metadata.setdefault("leader_endpoint", self._headers.make().leader_endpoint)
@@ -142,8 +147,8 @@ class MemberServicer(cluster_pb2_grpc.MemberServiceServicer):
         if self._lacks_tls and kind == MemberChange.KIND_ADD:
             message = "an encrypted node needs TLS to have peers: restart it with tls_ca, tls_cert and tls_key first"
             raise Invalid(message, reason=Reason.INVALID_MEMBERS)
-        if self._recheck is not None:
-            await self._recheck(calls.timeout_s(context))
+        if self._log is not None:
+            await self._log.recheck_newest(calls.timeout_s(context))
         members = await self._control.change_members(kind, member, calls.timeout_s(context))
         return cluster_pb2.MembersResponse(header=self._headers.make(), members=self._describe(members))
 

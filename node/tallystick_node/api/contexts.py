@@ -1,8 +1,4 @@
-"""Implements `tallystick.v1.ContextService` for shared contexts.
-
-It has four parts: records of contexts in the replicated log, their CRDT documents, calls that involve all
-voters, and maintenance of what each member stores by itself.
-"""
+"""Implements `tallystick.v1.ContextService` for shared contexts. The package `contexts` does the work."""
 
 from __future__ import annotations
 
@@ -14,8 +10,8 @@ from typing import TypeVar
 from tallystick.errors import Invalid, TallystickError
 from tallystick.v1 import context_pb2, context_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.contexts.services.documents import Caller, DocumentService
 from tallystick_node.contexts.services.epoch_compaction import EpochCompaction
 from tallystick_node.contexts.services.maintenance import ContextMaintenance
@@ -26,219 +22,34 @@ from tallystick_node.core.checks import check_name
 Request = TypeVar("Request", context_pb2.SyncRequest, context_pb2.PresenceRequest)
 
 
-class ContextDocumentMethods:
-    """Methods that read and edit documents."""
+class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
+    """Implements `tallystick.v1.ContextService`."""
 
-    def __init__(self, decided: ContextRegistry, merged: DocumentService, headers: Headers) -> None:
-        self._decided_contexts = decided
-        self._merged = merged
-        self._headers = headers
-
-    # Streams
-
-    @calls.streaming
-    async def Sync(
-        self, requests: AsyncIterator[context_pb2.SyncRequest], context: Context
-    ) -> AsyncIterator[context_pb2.SyncResponse]:
-        opening = (await _first(requests)).open
-        caller = _caller(context, opening.actor)
-        async with contextlib.aclosing(
-            self._merged.sync(opening, requests, caller, self._headers.make, messages.context_info)
-        ) as responses:
-            async for response in responses:
-                yield response
-
-    @calls.streaming
-    async def Presence(
-        self, requests: AsyncIterator[context_pb2.PresenceRequest], context: Context
-    ) -> AsyncIterator[context_pb2.PresenceResponse]:
-        opening = (await _first(requests)).open
-        caller = _caller(context, opening.actor)
-        async with contextlib.aclosing(self._merged.presence(opening, requests, caller)) as changes:
-            async for states in changes:
-                yield context_pb2.PresenceResponse(states=states)
-
-    # Single calls
-
-    @calls.unary
-    async def DescribeContext(
-        self, request: context_pb2.DescribeContextRequest, context: Context
-    ) -> context_pb2.DescribeContextResponse:
-        """Return the committed record, with the document's size and cursor if this node can read them now."""
-        ref = request.context
-        record = await self._decided_contexts.describe(ref.namespace, ref.name, read_options(request.options, context))
-        response = context_pb2.DescribeContextResponse(
-            header=self._headers.make(),
-            info=messages.context_info(record),
-            subscribers=self._merged.subscribers(record),
-        )
-        with contextlib.suppress(TallystickError):
-            described = await self._merged.described(record)
-            response.size.CopyFrom(described.size)
-            response.cursor.CopyFrom(described.cursor)
-        return response
-
-    @calls.streaming
-    async def Pull(self, request: context_pb2.PullRequest, context: Context) -> AsyncIterator[context_pb2.PullResponse]:
-        is_first = True
-        async with contextlib.aclosing(self._merged.pull(request, _caller(context, ""))) as parts:
-            async for record, part in parts:
-                response = context_pb2.PullResponse(data=part.data)
-                if is_first:
-                    response.header.CopyFrom(self._headers.make())
-                    response.info.CopyFrom(messages.context_info(record))
-                if part.is_last:
-                    response.cursor.CopyFrom(part.cursor)
-                is_first = False
-                yield response
-
-    @calls.unary
-    async def History(self, request: context_pb2.HistoryRequest, context: Context) -> context_pb2.HistoryResponse:
-        response = await self._merged.history(request, _caller(context, ""))
-        response.header.CopyFrom(self._headers.make())
-        return response
-
-    @calls.unary
-    async def Blame(self, request: context_pb2.BlameRequest, context: Context) -> context_pb2.BlameResponse:
-        response = await self._merged.blame(request, _caller(context, ""))
-        response.header.CopyFrom(self._headers.make())
-        return response
-
-    @calls.unary
-    async def ListOverlaps(
-        self, request: context_pb2.ListOverlapsRequest, context: Context
-    ) -> context_pb2.ListOverlapsResponse:
-        response = await self._merged.overlaps(request, _caller(context, ""))
-        response.header.CopyFrom(self._headers.make())
-        return response
-
-    @calls.unary
-    async def RestoreContext(
-        self, request: context_pb2.RestoreContextRequest, context: Context
-    ) -> context_pb2.RestoreContextResponse:
-        changed, cursor = await self._merged.restore(request, _caller(context, request.actor))
-        return context_pb2.RestoreContextResponse(header=self._headers.make(), cursor=cursor, changed=changed)
-
-    @calls.unary
-    async def SaveVersion(
-        self, request: context_pb2.SaveVersionRequest, context: Context
-    ) -> context_pb2.SaveVersionResponse:
-        version = await self._merged.save_version(request, _caller(context, request.actor))
-        return context_pb2.SaveVersionResponse(header=self._headers.make(), version=messages.version_info(version))
-
-
-def _caller(context: Context, claimed: str) -> Caller:
-    return Caller(calls.actor(context, claimed), context.peer(), calls.timeout_s(context))
-
-
-async def _first(requests: AsyncIterator[Request]) -> Request:
-    """Return the request that opens a stream.
-
-    Raises:
-        Invalid: the first request is of another kind, or there is none.
-    """
-    first = await anext(aiter(requests), None)
-    if first is None or first.WhichOneof("body") != "open":
-        raise Invalid("the first request of a stream must open the context", metadata={"field": "body"})
-    return first
-
-
-class ContextAdminMethods:
-    """Methods that verify and compact documents on all voters."""
+    add_to = context_pb2_grpc.add_ContextServiceServicer_to_server
 
     def __init__(
-        self, decided: ContextRegistry, verifying: ReplicaVerification, compacting: EpochCompaction, headers: Headers
+        self,
+        registry: ContextRegistry,
+        documents: DocumentService,
+        verifying: ReplicaVerification,
+        compacting: EpochCompaction,
+        maintenance: ContextMaintenance,
+        headers: Headers,
     ) -> None:
-        self._kept = decided
+        self._registry = registry
+        self._documents = documents
         self._verifying = verifying
         self._compacting = compacting
-        self._headers = headers
-
-    @calls.unary
-    async def VerifyContexts(
-        self, request: context_pb2.VerifyContextsRequest, _context: Context
-    ) -> context_pb2.VerifyContextsResponse:
-        if request.namespace:
-            check_name("namespace", request.namespace)
-        if request.name:
-            if not request.namespace:
-                raise Invalid("a context needs a namespace", metadata={"field": "namespace"})
-            found = await self._verifying.one(self._kept.info(request.namespace, request.name))
-        else:
-            found = await self._verifying.all(request.namespace, deep=request.deep)
-        return context_pb2.VerifyContextsResponse(
-            header=self._headers.make(),
-            nodes=found.nodes,
-            equal=found.equal,
-            different=[
-                context_pb2.ContextRef(namespace=record.namespace, name=record.name) for record in found.different
-            ],
-        )
-
-    @calls.unary
-    async def CompactContext(
-        self, request: context_pb2.CompactContextRequest, context: Context
-    ) -> context_pb2.CompactContextResponse:
-        done = await self._compacting.compact(
-            self._kept.info(request.context.namespace, request.context.name),
-            actor=calls.actor(context, request.actor),
-            timeout_s=calls.timeout_s(context),
-        )
-        return context_pb2.CompactContextResponse(
-            header=self._headers.make(),
-            info=messages.context_info(done.record),
-            bytes_before=done.bytes_before,
-            bytes_after=done.bytes_after,
-        )
-
-
-class ContextMaintenanceMethods:
-    """Methods for what each member stores for a document by itself."""
-
-    def __init__(self, merged: DocumentService, maintenance: ContextMaintenance, headers: Headers) -> None:
-        self._merged = merged
         self._maintenance = maintenance
         self._headers = headers
 
-    @calls.unary
-    async def TrimContext(
-        self, request: context_pb2.TrimContextRequest, context: Context
-    ) -> context_pb2.TrimContextResponse:
-        record = await self._merged.find(request.context, calls.timeout_s(context))
-        nodes = await self._maintenance.trim(record, calls.timeout_s(context))
-        return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
-
-    @calls.unary
-    async def ListLateEdits(
-        self, request: context_pb2.ListLateEditsRequest, context: Context
-    ) -> context_pb2.ListLateEditsResponse:
-        record = await self._merged.find(request.context, calls.timeout_s(context))
-        edits, unanswered = await self._maintenance.late_edits(
-            record, request.after_node_id, request.after_number, calls.timeout_s(context)
-        )
-        return context_pb2.ListLateEditsResponse(header=self._headers.make(), edits=edits, unanswered=unanswered)
-
-    @calls.unary
-    async def DiscardLateEdits(
-        self, request: context_pb2.DiscardLateEditsRequest, context: Context
-    ) -> context_pb2.DiscardLateEditsResponse:
-        record = await self._merged.find(request.context, calls.timeout_s(context))
-        unanswered = await self._maintenance.discard(record, request.through_numbers, calls.timeout_s(context))
-        return context_pb2.DiscardLateEditsResponse(header=self._headers.make(), unanswered=unanswered)
-
-
-class ContextRegistryMethods:
-    """Methods that read and change records of contexts in the replicated log."""
-
-    def __init__(self, contexts: ContextRegistry, headers: Headers) -> None:
-        self._contexts = contexts
-        self._headers = headers
+    # Records of contexts in the replicated log
 
     @calls.unary
     async def CreateContext(
         self, request: context_pb2.CreateContextRequest, context: Context
     ) -> context_pb2.CreateContextResponse:
-        record = await self._contexts.create(
+        record = await self._registry.create(
             request.context.namespace,
             request.context.name,
             request.guid,
@@ -255,7 +66,7 @@ class ContextRegistryMethods:
     ) -> context_pb2.ListContextsResponse:
         how = read_options(request.options, context)
         rights = partial(calls.permissions, context)
-        page = await self._contexts.contexts(
+        page = await self._registry.contexts(
             request.namespace, request.prefix, request.after, request.limit, how, rights
         )
         listed = [messages.context_info(record) for record in page.items]
@@ -265,7 +76,7 @@ class ContextRegistryMethods:
     async def DeleteContext(
         self, request: context_pb2.DeleteContextRequest, context: Context
     ) -> context_pb2.DeleteContextResponse:
-        deleted = await self._contexts.delete(
+        deleted = await self._registry.delete(
             request.context.namespace,
             request.context.name,
             request.guid,
@@ -280,7 +91,7 @@ class ContextRegistryMethods:
     async def AllocateWriters(
         self, request: context_pb2.AllocateWritersRequest, context: Context
     ) -> context_pb2.AllocateWritersResponse:
-        given = await self._contexts.allocate_writers(
+        given = await self._registry.allocate_writers(
             request.namespace,
             request.count,
             actor=calls.actor(context, request.actor),
@@ -293,30 +104,179 @@ class ContextRegistryMethods:
         self, request: context_pb2.ListVersionsRequest, context: Context
     ) -> context_pb2.ListVersionsResponse:
         ref, how = request.context, read_options(request.options, context)
-        page = await self._contexts.versions(ref.namespace, ref.name, request.after, request.limit, how)
+        page = await self._registry.versions(ref.namespace, ref.name, request.after, request.limit, how)
         listed = [messages.version_info(version) for version in page.items]
         return context_pb2.ListVersionsResponse(header=self._headers.make(), versions=listed, more=page.more)
 
+    # Documents
 
-class ContextServicer(
-    ContextAdminMethods,
-    ContextDocumentMethods,
-    ContextRegistryMethods,
-    ContextMaintenanceMethods,
-    context_pb2_grpc.ContextServiceServicer,
-):
-    """Implements `tallystick.v1.ContextService`."""
+    @calls.streaming
+    async def Sync(
+        self, requests: AsyncIterator[context_pb2.SyncRequest], context: Context
+    ) -> AsyncIterator[context_pb2.SyncResponse]:
+        opening = (await _first(requests)).open
+        caller = _caller(context, opening.actor)
+        async with contextlib.aclosing(
+            self._documents.sync(opening, requests, caller, self._headers.make, messages.context_info)
+        ) as responses:
+            async for response in responses:
+                yield response
 
-    def __init__(
-        self,
-        decided: ContextRegistry,
-        merged: DocumentService,
-        verifying: ReplicaVerification,
-        compacting: EpochCompaction,
-        maintenance: ContextMaintenance,
-        headers: Headers,
-    ) -> None:
-        ContextMaintenanceMethods.__init__(self, merged, maintenance, headers)
-        ContextRegistryMethods.__init__(self, decided, headers)
-        ContextDocumentMethods.__init__(self, decided, merged, headers)
-        ContextAdminMethods.__init__(self, decided, verifying, compacting, headers)
+    @calls.streaming
+    async def Presence(
+        self, requests: AsyncIterator[context_pb2.PresenceRequest], context: Context
+    ) -> AsyncIterator[context_pb2.PresenceResponse]:
+        opening = (await _first(requests)).open
+        caller = _caller(context, opening.actor)
+        async with contextlib.aclosing(self._documents.presence(opening, requests, caller)) as changes:
+            async for states in changes:
+                yield context_pb2.PresenceResponse(states=states)
+
+    @calls.unary
+    async def DescribeContext(
+        self, request: context_pb2.DescribeContextRequest, context: Context
+    ) -> context_pb2.DescribeContextResponse:
+        """Return the committed record, with the document's size and cursor if this node can read them now."""
+        ref = request.context
+        record = await self._registry.describe(ref.namespace, ref.name, read_options(request.options, context))
+        response = context_pb2.DescribeContextResponse(
+            header=self._headers.make(),
+            info=messages.context_info(record),
+            subscribers=self._documents.subscribers(record),
+        )
+        with contextlib.suppress(TallystickError):
+            described = await self._documents.described(record)
+            response.size.CopyFrom(described.size)
+            response.cursor.CopyFrom(described.cursor)
+        return response
+
+    @calls.streaming
+    async def Pull(self, request: context_pb2.PullRequest, context: Context) -> AsyncIterator[context_pb2.PullResponse]:
+        is_first = True
+        async with contextlib.aclosing(self._documents.pull(request, _caller(context, ""))) as parts:
+            async for record, part in parts:
+                response = context_pb2.PullResponse(data=part.data)
+                if is_first:
+                    response.header.CopyFrom(self._headers.make())
+                    response.info.CopyFrom(messages.context_info(record))
+                if part.is_last:
+                    response.cursor.CopyFrom(part.cursor)
+                is_first = False
+                yield response
+
+    @calls.unary
+    async def History(self, request: context_pb2.HistoryRequest, context: Context) -> context_pb2.HistoryResponse:
+        response = await self._documents.history(request, _caller(context, ""))
+        response.header.CopyFrom(self._headers.make())
+        return response
+
+    @calls.unary
+    async def Blame(self, request: context_pb2.BlameRequest, context: Context) -> context_pb2.BlameResponse:
+        response = await self._documents.blame(request, _caller(context, ""))
+        response.header.CopyFrom(self._headers.make())
+        return response
+
+    @calls.unary
+    async def ListOverlaps(
+        self, request: context_pb2.ListOverlapsRequest, context: Context
+    ) -> context_pb2.ListOverlapsResponse:
+        response = await self._documents.overlaps(request, _caller(context, ""))
+        response.header.CopyFrom(self._headers.make())
+        return response
+
+    @calls.unary
+    async def RestoreContext(
+        self, request: context_pb2.RestoreContextRequest, context: Context
+    ) -> context_pb2.RestoreContextResponse:
+        changed, cursor = await self._documents.restore(request, _caller(context, request.actor))
+        return context_pb2.RestoreContextResponse(header=self._headers.make(), cursor=cursor, changed=changed)
+
+    @calls.unary
+    async def SaveVersion(
+        self, request: context_pb2.SaveVersionRequest, context: Context
+    ) -> context_pb2.SaveVersionResponse:
+        version = await self._documents.save_version(request, _caller(context, request.actor))
+        return context_pb2.SaveVersionResponse(header=self._headers.make(), version=messages.version_info(version))
+
+    # Calls that involve all voters
+
+    @calls.unary
+    async def VerifyContexts(
+        self, request: context_pb2.VerifyContextsRequest, _context: Context
+    ) -> context_pb2.VerifyContextsResponse:
+        if request.namespace:
+            check_name("namespace", request.namespace)
+        if request.name:
+            if not request.namespace:
+                raise Invalid("a context needs a namespace", metadata={"field": "namespace"})
+            found = await self._verifying.one(self._registry.info(request.namespace, request.name))
+        else:
+            found = await self._verifying.all(request.namespace, deep=request.deep)
+        return context_pb2.VerifyContextsResponse(
+            header=self._headers.make(),
+            nodes=found.nodes,
+            equal=found.equal,
+            different=[
+                context_pb2.ContextRef(namespace=record.namespace, name=record.name) for record in found.different
+            ],
+        )
+
+    @calls.unary
+    async def CompactContext(
+        self, request: context_pb2.CompactContextRequest, context: Context
+    ) -> context_pb2.CompactContextResponse:
+        done = await self._compacting.compact(
+            self._registry.info(request.context.namespace, request.context.name),
+            actor=calls.actor(context, request.actor),
+            timeout_s=calls.timeout_s(context),
+        )
+        return context_pb2.CompactContextResponse(
+            header=self._headers.make(),
+            info=messages.context_info(done.record),
+            bytes_before=done.bytes_before,
+            bytes_after=done.bytes_after,
+        )
+
+    # What each member stores for a document by itself
+
+    @calls.unary
+    async def TrimContext(
+        self, request: context_pb2.TrimContextRequest, context: Context
+    ) -> context_pb2.TrimContextResponse:
+        record = await self._documents.find(request.context, calls.timeout_s(context))
+        nodes = await self._maintenance.trim(record, calls.timeout_s(context))
+        return context_pb2.TrimContextResponse(header=self._headers.make(), nodes=nodes)
+
+    @calls.unary
+    async def ListLateEdits(
+        self, request: context_pb2.ListLateEditsRequest, context: Context
+    ) -> context_pb2.ListLateEditsResponse:
+        record = await self._documents.find(request.context, calls.timeout_s(context))
+        edits, unanswered = await self._maintenance.late_edits(
+            record, request.after_node_id, request.after_number, calls.timeout_s(context)
+        )
+        return context_pb2.ListLateEditsResponse(header=self._headers.make(), edits=edits, unanswered=unanswered)
+
+    @calls.unary
+    async def DiscardLateEdits(
+        self, request: context_pb2.DiscardLateEditsRequest, context: Context
+    ) -> context_pb2.DiscardLateEditsResponse:
+        record = await self._documents.find(request.context, calls.timeout_s(context))
+        unanswered = await self._maintenance.discard(record, request.through_numbers, calls.timeout_s(context))
+        return context_pb2.DiscardLateEditsResponse(header=self._headers.make(), unanswered=unanswered)
+
+
+def _caller(context: Context, claimed: str) -> Caller:
+    return Caller(calls.actor(context, claimed), context.peer(), calls.timeout_s(context))
+
+
+async def _first(requests: AsyncIterator[Request]) -> Request:
+    """Return the request that opens a stream.
+
+    Raises:
+        Invalid: the first request is of another kind, or there is none.
+    """
+    first = await anext(aiter(requests), None)
+    if first is None or first.WhichOneof("body") != "open":
+        raise Invalid("the first request of a stream must open the context", metadata={"field": "body"})
+    return first

@@ -15,8 +15,10 @@ from tallystick_node.services.erasures import ErasureService
 from tallystick_node.storage.files import FileSystem
 
 
-class ErasureServicer(erasure_pb2_grpc.ErasureServiceServicer):
+class ErasureServicer(calls.Servicer, erasure_pb2_grpc.ErasureServiceServicer):
     """Implements `tallystick.v1.ErasureService`."""
+
+    add_to = erasure_pb2_grpc.add_ErasureServiceServicer_to_server
 
     def __init__(
         self,

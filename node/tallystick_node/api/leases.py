@@ -7,13 +7,15 @@ from functools import partial
 from tallystick.errors import Refused
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.services.leases import LeaseService
 
 
-class LeaseServicer(lease_pb2_grpc.LeaseServiceServicer):
+class LeaseServicer(calls.Servicer, lease_pb2_grpc.LeaseServiceServicer):
     """Implements `tallystick.v1.LeaseService`."""
+
+    add_to = lease_pb2_grpc.add_LeaseServiceServicer_to_server
 
     def __init__(self, leases: LeaseService, headers: Headers) -> None:
         self._leases = leases

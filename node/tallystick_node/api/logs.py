@@ -18,9 +18,8 @@ from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Refused, TallystickError
 from tallystick.v1 import common_pb2, state_pb2, state_pb2_grpc
 from tallystick_node.api import calls, event_versions, messages, watch_events
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, consistency_of, read_options
-from tallystick_node.api.revisions import has_reached, position_of, revisions_are_of
+from tallystick_node.api.calls import Context, consistency_of, read_options
+from tallystick_node.api.headers import Headers, has_reached, position_of, revisions_are_of
 from tallystick_node.core import limits
 from tallystick_node.core.logs import AppendResult, Checkpoint, CheckpointEvent
 from tallystick_node.feed.feed import EventFilter
@@ -94,14 +93,22 @@ STREAM_TIMEOUT_S: Final = 5.0
 WriteRequest = state_pb2.AppendRequest | state_pb2.DeleteAgentRequest
 
 
-class StateServicer(state_pb2_grpc.StateServiceServicer):
+class StateServicer(calls.Servicer, state_pb2_grpc.StateServiceServicer):
     """Implements `tallystick.v1.StateService`."""
+
+    add_to = state_pb2_grpc.add_StateServiceServicer_to_server
 
     def __init__(self, store: LogService, leases: LeaseService, retention: RetentionService, headers: Headers) -> None:
         self._store = store
         self._leases = leases
         self._retention = retention
         self._headers = headers
+
+    def together(self) -> dict[str, calls.Together]:
+        return {
+            "/tallystick.v1.StateService/Append": calls.Together(self.append_key, self.append_together),
+            "/tallystick.v1.StateService/Read": calls.Together(self.read_key, self.read_together),
+        }
 
     @calls.unary
     async def Append(self, request: state_pb2.AppendRequest, context: Context) -> state_pb2.AppendResponse:

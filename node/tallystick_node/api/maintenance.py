@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 from tallystick.errors import Invalid, Reason, Unavailable
@@ -11,30 +11,25 @@ from tallystick.v1.maintenance_pb2 import CompactFilesRequest, CompactFilesRespo
 from tallystick_node.api import calls
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
+from tallystick_node.services.replicated_log import ReplicatedLog
 
 _ID_CHARS: Final = 64
 _RESULTS: Final = 8
 
 
-class MaintenanceServicer(maintenance_pb2_grpc.MaintenanceServiceServicer):
+class MaintenanceServicer(calls.Servicer, maintenance_pb2_grpc.MaintenanceServiceServicer):
     """Implements `tallystick.v1.MaintenanceService`.
-
-    Args:
-        recheck: `ReplicatedLog.recheck_newest`.
 
     Attributes:
         compaction_id: id of the compaction for which the node stops, or "".
     """
 
-    def __init__(
-        self,
-        status: Callable[[], cluster_pb2.StatusResponse],
-        headers: Headers,
-        recheck: Callable[[float], Awaitable[None]],
-    ) -> None:
+    add_to = maintenance_pb2_grpc.add_MaintenanceServiceServicer_to_server
+
+    def __init__(self, status: Callable[[], cluster_pb2.StatusResponse], headers: Headers, log: ReplicatedLog) -> None:
         self._status = status
         self._headers = headers
-        self._recheck = recheck
+        self._log = log
         self._stop: Callable[[], None] | None = None
         self._results: dict[str, CompactFilesResponse] = {}
         self.compaction_id = ""
@@ -54,7 +49,7 @@ class MaintenanceServicer(maintenance_pb2_grpc.MaintenanceServiceServicer):
         if not 0 < len(request.id) <= _ID_CHARS:
             raise Invalid(f"an id has 1 to {_ID_CHARS} characters", metadata={"field": "id"})
         if request.start and not self.compaction_id and request.id not in self._results:
-            await self._recheck(calls.timeout_s(context))
+            await self._log.recheck_newest(calls.timeout_s(context))
         response = CompactFilesResponse(header=self._headers.make())
         if request.id in self._results:
             response.MergeFrom(self._results[request.id])

@@ -10,7 +10,7 @@ from typing import Final
 from tallystick._model.fields import Fields
 from tallystick.v1 import common_pb2, context_pb2, lease_pb2, schema_pb2, state_pb2
 from tallystick_node.api import event_versions
-from tallystick_node.api.revisions import revision as revision
+from tallystick_node.api.headers import revision as revision
 from tallystick_node.core.branches import ForkedEvent
 from tallystick_node.core.contexts import ContextRecord, VersionRecord
 from tallystick_node.core.leases import LeaseChange, LeaseRecord

@@ -8,14 +8,16 @@ from typing import Final
 
 from tallystick.v1 import payload_pb2, payload_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.core.payloads import PayloadRecord
 from tallystick_node.services.payloads import PayloadService
 
 
-class PayloadServicer(payload_pb2_grpc.PayloadServiceServicer):
+class PayloadServicer(calls.Servicer, payload_pb2_grpc.PayloadServiceServicer):
     """Implements `tallystick.v1.PayloadService`."""
+
+    add_to = payload_pb2_grpc.add_PayloadServiceServicer_to_server
 
     def __init__(self, payloads: PayloadService, headers: Headers) -> None:
         self._payloads = payloads

@@ -9,9 +9,8 @@ from tallystick._rpc.selection import CheckpointFilter, Selection
 from tallystick.errors import TallystickError
 from tallystick.v1 import common_pb2, reads_pb2, reads_pb2_grpc, state_pb2
 from tallystick_node.api import calls, messages, summaries
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, consistency_of, read_options
-from tallystick_node.api.revisions import has_reached, revisions_are_of
+from tallystick_node.api.calls import Context, consistency_of, read_options
+from tallystick_node.api.headers import Headers, has_reached, revisions_are_of
 from tallystick_node.core.logs import CheckpointEvent
 from tallystick_node.services.reads import ReadService, Selected
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, page_items
@@ -22,13 +21,18 @@ from tallystick_node.storage.state.points import At, AtCheckpoint, AtSeq, AtTime
 from tallystick_node.storage.state.timelines import Span
 
 
-class ReadServicer(reads_pb2_grpc.ReadServiceServicer):
+class ReadServicer(calls.Servicer, reads_pb2_grpc.ReadServiceServicer):
     """Implements `tallystick.v1.ReadService`."""
+
+    add_to = reads_pb2_grpc.add_ReadServiceServicer_to_server
 
     def __init__(self, reads: ReadService, retention: RetentionService, headers: Headers) -> None:
         self._reads = reads
         self._retention = retention
         self._headers = headers
+
+    def together(self) -> dict[str, calls.Together]:
+        return {"/tallystick.v1.ReadService/ReadStates": calls.Together(self.read_key, self.read_together)}
 
     @calls.unary
     async def ReadStates(self, request: reads_pb2.ReadStatesRequest, context: Context) -> reads_pb2.ReadStatesResponse:

@@ -8,8 +8,8 @@ from tallystick._model.fields import Fields
 from tallystick.errors import NoLeader
 from tallystick.v1 import retention_pb2, retention_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.core.checkpoint_deletions import DeleteCheckpoints
 from tallystick_node.core.checks import check_name
 from tallystick_node.core.retention import Hold, RetentionPolicy, RetentionRecord
@@ -19,8 +19,10 @@ from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.services.retention.task import LogRetained, RetentionTask
 
 
-class RetentionServicer(retention_pb2_grpc.RetentionServiceServicer):
+class RetentionServicer(calls.Servicer, retention_pb2_grpc.RetentionServiceServicer):
     """Implements `tallystick.v1.RetentionService`."""
+
+    add_to = retention_pb2_grpc.add_RetentionServiceServicer_to_server
 
     def __init__(
         self,

@@ -8,8 +8,8 @@ from tallystick._model.fields import Fields
 from tallystick.errors import Invalid
 from tallystick.v1 import schema_pb2, schema_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.core.schemas import Compatibility, SchemaRecord, Subject, SubjectKind
 from tallystick_node.schemas.validators import Problem
 from tallystick_node.services.schemas import SchemaService
@@ -22,8 +22,10 @@ _COMPATIBILITIES: Final = {
 }
 
 
-class SchemaServicer(schema_pb2_grpc.SchemaServiceServicer):
+class SchemaServicer(calls.Servicer, schema_pb2_grpc.SchemaServiceServicer):
     """Implements `tallystick.v1.SchemaService`."""
+
+    add_to = schema_pb2_grpc.add_SchemaServiceServicer_to_server
 
     def __init__(self, schemas: SchemaService, headers: Headers) -> None:
         self._schemas = schemas

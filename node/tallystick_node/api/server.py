@@ -13,66 +13,14 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from tallystick.v1 import (
-    access_pb2,
-    access_pb2_grpc,
-    backup_pb2,
-    backup_pb2_grpc,
-    branch_pb2,
-    branch_pb2_grpc,
     calls_pb2,
     calls_pb2_grpc,
-    causality_pb2,
-    causality_pb2_grpc,
-    cluster_pb2,
-    cluster_pb2_grpc,
-    context_pb2,
-    context_pb2_grpc,
-    erasure_pb2,
-    erasure_pb2_grpc,
-    lease_pb2,
-    lease_pb2_grpc,
-    maintenance_pb2,
-    maintenance_pb2_grpc,
-    payload_pb2,
-    payload_pb2_grpc,
-    reads_pb2,
-    reads_pb2_grpc,
-    retention_pb2,
-    retention_pb2_grpc,
-    schema_pb2,
-    schema_pb2_grpc,
-    state_pb2,
-    state_pb2_grpc,
-    step_pb2,
-    step_pb2_grpc,
-    team_pb2,
-    team_pb2_grpc,
 )
-from tallystick_node.access.active_rules import ActiveRules
-from tallystick_node.access.authentication import Authenticator
 from tallystick_node.access.guard import Guard
-from tallystick_node.api.access import AccessServicer
-from tallystick_node.api.backups import BackupServicer
-from tallystick_node.api.branches import BranchServicer
-from tallystick_node.api.call_dispatch import Methods
-from tallystick_node.api.call_frames import CallPort, FramesAddress
-from tallystick_node.api.call_limit import CallLimit
-from tallystick_node.api.call_methods import Together
-from tallystick_node.api.call_stream import CallServicer
-from tallystick_node.api.causality import CausalityServicer
-from tallystick_node.api.cluster import ClusterServicer, MemberServicer
-from tallystick_node.api.contexts import ContextServicer
-from tallystick_node.api.erasures import ErasureServicer
+from tallystick_node.api.call_dispatch import CallLimit, Methods
+from tallystick_node.api.call_stream import CallPort, CallServicer, FramesAddress
+from tallystick_node.api.calls import Servicer, Together
 from tallystick_node.api.guard.handlers import GuardedMethods
-from tallystick_node.api.leases import LeaseServicer
-from tallystick_node.api.logs import StateServicer
-from tallystick_node.api.maintenance import MaintenanceServicer
-from tallystick_node.api.payloads import PayloadServicer
-from tallystick_node.api.reads import ReadServicer
-from tallystick_node.api.retention import RetentionServicer
-from tallystick_node.api.schemas import SchemaServicer
-from tallystick_node.api.steps import StepServicer
-from tallystick_node.api.teams import TeamServicer
 from tallystick_node.host.interface import Host
 from tallystick_node.host.system import connection_limit
 
@@ -81,24 +29,6 @@ MAX_REQUEST_BYTES: Final = 8 * 1024 * 1024
 
 MAX_RESPONSE_BYTES: Final = 24 * 1024 * 1024
 """Maximum size of a response: the largest state with a page of mutations."""
-
-_ACCESS: Final = access_pb2.DESCRIPTOR.services_by_name["AccessService"].full_name
-_BACKUPS: Final = backup_pb2.DESCRIPTOR.services_by_name["BackupService"].full_name
-_STATE: Final = state_pb2.DESCRIPTOR.services_by_name["StateService"].full_name
-_READS: Final = reads_pb2.DESCRIPTOR.services_by_name["ReadService"].full_name
-_CONTEXTS: Final = context_pb2.DESCRIPTOR.services_by_name["ContextService"].full_name
-_LEASES: Final = lease_pb2.DESCRIPTOR.services_by_name["LeaseService"].full_name
-_STEPS: Final = step_pb2.DESCRIPTOR.services_by_name["StepService"].full_name
-_BRANCHES: Final = branch_pb2.DESCRIPTOR.services_by_name["BranchService"].full_name
-_TEAMS: Final = team_pb2.DESCRIPTOR.services_by_name["TeamService"].full_name
-_PAYLOADS: Final = payload_pb2.DESCRIPTOR.services_by_name["PayloadService"].full_name
-_CAUSALITY: Final = causality_pb2.DESCRIPTOR.services_by_name["CausalityService"].full_name
-_RETENTION: Final = retention_pb2.DESCRIPTOR.services_by_name["RetentionService"].full_name
-_SCHEMAS: Final = schema_pb2.DESCRIPTOR.services_by_name["SchemaService"].full_name
-_CLUSTER: Final = cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name
-_ERASURES: Final = erasure_pb2.DESCRIPTOR.services_by_name["ErasureService"].full_name
-_MAINTENANCE: Final = maintenance_pb2.DESCRIPTOR.services_by_name["MaintenanceService"].full_name
-_MEMBER: Final = cluster_pb2.DESCRIPTOR.services_by_name["MemberService"].full_name
 
 PENDING_CALLS: Final = 10_000
 """Calls that may wait until this node accepts or refuses them. gRPC resets further ones without a reason."""
@@ -130,28 +60,11 @@ class ClientServer:
     def __init__(
         self,
         host: Host,
-        state: StateServicer,
-        cluster: ClusterServicer,
+        servicers: Sequence[Servicer],
         max_concurrent_calls: int,
-        members: MemberServicer | None = None,
-        contexts: ContextServicer | None = None,
-        leases: LeaseServicer | None = None,
-        steps: StepServicer | None = None,
-        branches: BranchServicer | None = None,
-        teams: TeamServicer | None = None,
-        payloads: PayloadServicer | None = None,
-        causality: CausalityServicer | None = None,
-        retention: RetentionServicer | None = None,
-        schemas: SchemaServicer | None = None,
-        backups: BackupServicer | None = None,
-        access: AccessServicer | None = None,
-        maintenance: MaintenanceServicer | None = None,
+        guard: Guard,
         interceptors: Sequence[grpc.aio.ServerInterceptor[Any, Any]] = (),
-        reads: ReadServicer | None = None,
-        guard: Guard | None = None,
-        erasures: ErasureServicer | None = None,
     ) -> None:
-        guard = guard or _without_rules()
         limit = self.limit = CallLimit(max_concurrent_calls)
         self._server = host.make_server(
             (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connection_limit())),
@@ -161,68 +74,19 @@ class ClientServer:
         )
         guarded = GuardedMethods(self._server, guard)
         server = cast("grpc.aio.Server", guarded)  # has the methods that the generated code calls
-        state_pb2_grpc.add_StateServiceServicer_to_server(state, server)
-        cluster_pb2_grpc.add_ClusterServiceServicer_to_server(cluster, server)
-        services = [_STATE, _CLUSTER, health.SERVICE_NAME, reflection.SERVICE_NAME]
-        together = {
-            f"/{_STATE}/Append": Together(state.append_key, state.append_together),
-            f"/{_STATE}/Read": Together(state.read_key, state.read_together),
-        }
-        if reads is not None:
-            reads_pb2_grpc.add_ReadServiceServicer_to_server(reads, server)
-            services.append(_READS)
-            together[f"/{_READS}/ReadStates"] = Together(reads.read_key, reads.read_together)
-        if members is not None:
-            cluster_pb2_grpc.add_MemberServiceServicer_to_server(members, server)
-            services.append(_MEMBER)
-        if contexts is not None:
-            context_pb2_grpc.add_ContextServiceServicer_to_server(contexts, server)
-            services.append(_CONTEXTS)
-        if leases is not None:
-            lease_pb2_grpc.add_LeaseServiceServicer_to_server(leases, server)
-            services.append(_LEASES)
-        if steps is not None:
-            step_pb2_grpc.add_StepServiceServicer_to_server(steps, server)
-            services.append(_STEPS)
-        if branches is not None:
-            branch_pb2_grpc.add_BranchServiceServicer_to_server(branches, server)
-            services.append(_BRANCHES)
-        if teams is not None:
-            team_pb2_grpc.add_TeamServiceServicer_to_server(teams, server)
-            services.append(_TEAMS)
-        if payloads is not None:
-            payload_pb2_grpc.add_PayloadServiceServicer_to_server(payloads, server)
-            services.append(_PAYLOADS)
-        if causality is not None:
-            causality_pb2_grpc.add_CausalityServiceServicer_to_server(causality, server)
-            services.append(_CAUSALITY)
-        if retention is not None:
-            retention_pb2_grpc.add_RetentionServiceServicer_to_server(retention, server)
-            services.append(_RETENTION)
-        if schemas is not None:
-            schema_pb2_grpc.add_SchemaServiceServicer_to_server(schemas, server)
-            services.append(_SCHEMAS)
-        if backups is not None:
-            backup_pb2_grpc.add_BackupServiceServicer_to_server(backups, server)
-            services.append(_BACKUPS)
-        if access is not None:
-            access_pb2_grpc.add_AccessServiceServicer_to_server(access, server)
-            services.append(_ACCESS)
-        if maintenance is not None:
-            maintenance_pb2_grpc.add_MaintenanceServiceServicer_to_server(maintenance, server)
-            services.append(_MAINTENANCE)
-        if erasures is not None:
-            erasure_pb2_grpc.add_ErasureServiceServicer_to_server(erasures, server)
-            services.append(_ERASURES)
+        together: dict[str, Together] = {}
+        for servicer in servicers:
+            servicer.add_to(server)
+            together.update(servicer.together())
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         self._port = CallPort(host.random_bytes)
         self._calls = CallServicer(Methods(guarded.unary, guarded.together(together), limit), self._port, guard)
         calls_pb2_grpc.add_CallServiceServicer_to_server(self._calls, self._server)
-        services.append(calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name)
-        self._services = tuple(services)
+        calls_name = calls_pb2.DESCRIPTOR.services_by_name["CallService"].full_name
+        self._services = (*guarded.services, calls_name, health.SERVICE_NAME, reflection.SERVICE_NAME)
         """Names for health checks."""
-        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(services), server)
+        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(self._services), server)
 
     async def start(
         self, address: str, tls: ServerTLS | None, frames: FramesAddress | None = None, token_address: str | None = None
@@ -258,8 +122,3 @@ class ClientServer:
         await self._server.stop(grace_s)
         await self._calls.wait_ended()
         await self._port.close()
-
-
-def _without_rules() -> Guard:
-    active = ActiveRules()
-    return Guard(active, Authenticator(active))

@@ -7,9 +7,9 @@ from typing import Final, TypeAlias
 from tallystick.errors import Invalid
 from tallystick.v1 import step_pb2, step_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
+from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.causality import observed_in
-from tallystick_node.api.headers import Headers, read_options
+from tallystick_node.api.headers import Headers
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.steps import StepRecord, StepStatus, TurnResult
 from tallystick_node.core.types import Target
@@ -26,8 +26,10 @@ WriteRequest: TypeAlias = (
 )
 
 
-class StepServicer(step_pb2_grpc.StepServiceServicer):
+class StepServicer(calls.Servicer, step_pb2_grpc.StepServiceServicer):
     """Implements `tallystick.v1.StepService`."""
+
+    add_to = step_pb2_grpc.add_StepServiceServicer_to_server
 
     def __init__(self, steps: StepService, headers: Headers) -> None:
         self._steps = steps

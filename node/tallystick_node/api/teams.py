@@ -7,9 +7,8 @@ from typing import Final
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, context_pb2, team_pb2, team_pb2_grpc
 from tallystick_node.api import calls, messages
-from tallystick_node.api.calls import Context
-from tallystick_node.api.headers import Headers, read_options
-from tallystick_node.api.revisions import position_of
+from tallystick_node.api.calls import Context, read_options
+from tallystick_node.api.headers import Headers, position_of
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.logs import AppendResult
 from tallystick_node.core.teams import (
@@ -24,8 +23,10 @@ from tallystick_node.core.types import MAIN, Target
 from tallystick_node.services.teams import MemberState, RequestedPart, TeamService
 
 
-class TeamServicer(team_pb2_grpc.TeamServiceServicer):
+class TeamServicer(calls.Servicer, team_pb2_grpc.TeamServiceServicer):
     """Implements `tallystick.v1.TeamService`."""
+
+    add_to = team_pb2_grpc.add_TeamServiceServicer_to_server
 
     def __init__(self, teams: TeamService, headers: Headers) -> None:
         self._teams = teams

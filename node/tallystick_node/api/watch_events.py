@@ -8,9 +8,9 @@ from typing import Any, Final
 from tallystick._model.fields import Converter
 from tallystick.v1 import lease_pb2, retention_pb2, schema_pb2, state_pb2
 from tallystick_node.api import event_versions, messages
+from tallystick_node.api.headers import revision
 from tallystick_node.api.messages import agent_ref, fields, lease_change
 from tallystick_node.api.retention import policy
-from tallystick_node.api.revisions import revision
 from tallystick_node.core.branches import BranchDeletedEvent, ForkedEvent
 from tallystick_node.core.checkpoint_deletions import CheckpointDeletedEvent
 from tallystick_node.core.contexts import ContextEvent

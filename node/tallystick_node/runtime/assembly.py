@@ -302,7 +302,7 @@ class NodeParts:
         )
 
     def _client_server(self) -> ClientServer:
-        headers = Headers(self._config.node_id, self.status.node_position, self._log)
+        headers = Headers(self._config.node_id, self.status, self._log)
         validators = Validators()
         checks = SchemaChecks(self._log, self.database.reads.registry, validators)
         store = LogService(
@@ -316,19 +316,17 @@ class NodeParts:
         )
         leases = LeaseService(self._log, self.database.reads.leases, self.time.unix_ms, lambda: self.replica.version)
         causality = CausalityService(self._log, self.database.reads.causality, self.feed, self.contexts.observed)
-        self.maintenance = MaintenanceServicer(self.status.report, headers, self._log.recheck_newest)
-        return ClientServer(
-            self._host,
+        self.maintenance = MaintenanceServicer(self.status.report, headers, self._log)
+        servicers = [
             StateServicer(store, leases, self._retention, headers),
             ClusterServicer(self.status.report, headers),
-            self._config.max_concurrent_calls,
             MemberServicer(
                 self.runner,
                 self.status.describe,
                 headers,
                 has_peers=self._config.peer_address is not None,
                 lacks_tls=self._data.data_keys is not None and self._config.tls is None,
-                recheck=self._log.recheck_newest,
+                log=self._log,
             ),
             ContextServicer(
                 self._registry,
@@ -353,28 +351,27 @@ class NodeParts:
                 headers,
             ),
             PayloadServicer(PayloadService(self._log, self.database.reads.payloads, self.time.unix_ms), headers),
-            causality=CausalityServicer(causality, headers),
-            retention=RetentionServicer(
+            CausalityServicer(causality, headers),
+            RetentionServicer(
                 self._retention,
                 RetentionDryRun(self._log, self._log_reader, self._host.clock, self.time.removal_unix_ms),
                 self.retention_task,
                 self._compaction,
                 headers,
             ),
-            schemas=SchemaServicer(
+            SchemaServicer(
                 SchemaService(
                     self._log, self.database.reads.registry, validators, self.time.unix_ms, lambda: self.replica.version
                 ),
                 headers,
             ),
-            backups=self._backup_service(),
-            access=self._access_service(headers),
-            maintenance=self.maintenance,
-            erasures=self._erasure_service(headers),
-            interceptors=self._interceptors,
-            reads=ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
-            guard=self.guard,
-        )
+            self._backup_service(),
+            self._access_service(headers),
+            self.maintenance,
+            self._erasure_service(headers),
+            ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
+        ]
+        return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 
     def _access_service(self, headers: Headers) -> AccessServicer:
         if self._config.tls is None:

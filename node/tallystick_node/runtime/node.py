@@ -17,7 +17,7 @@ import grpc
 from tallystick._shield import shield
 from tallystick.errors import NoLeader
 from tallystick.peer.v1.peer_pb2 import RaftMessage
-from tallystick_node.api.call_frames import FramesAddress, server_context
+from tallystick_node.api.call_stream import FramesAddress, server_context
 from tallystick_node.api.server import ServerTLS
 from tallystick_node.config.parsers import split_address
 from tallystick_node.config.values import NodeConfig

@@ -7,7 +7,7 @@ from collections import Counter
 from tallystick import Mutation, RetentionPolicy, TallystickError, ops
 from tallystick._rpc.call_stream import _Method
 from tallystick.testing import SimCluster
-from tallystick_node.runtime import assembly
+from tallystick_node.api.reads import ReadServicer
 
 
 def run(scenario, *, nodes=1):
@@ -21,7 +21,7 @@ def run(scenario, *, nodes=1):
 
 def without_service(monkeypatch):
     """Nodes that start from now on lack the service, as those of the released version do."""
-    monkeypatch.setattr(assembly, "ReadServicer", lambda *_: None)
+    monkeypatch.setattr(ReadServicer, "add_to", lambda *_: None)
 
 
 def counted_calls(monkeypatch):

@@ -9,9 +9,8 @@ import pytest
 
 from tallystick.v1 import calls_pb2
 from tallystick_node.api import limits
-from tallystick_node.api.call_dispatch import CallDispatch, Methods
-from tallystick_node.api.call_limit import CallLimit
-from tallystick_node.api.call_methods import Method, Together
+from tallystick_node.api.call_dispatch import CallDispatch, CallLimit, Methods
+from tallystick_node.api.calls import Method, Together
 from tests.unit.client.rpc.call_server import Echo, group_key
 from tests.wait import until
 

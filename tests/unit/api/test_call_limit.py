@@ -12,7 +12,7 @@ import pytest
 
 from tallystick._rpc.retry import failure_of
 from tallystick.errors import Overloaded, Reason
-from tallystick_node.api.call_limit import CallLimit
+from tallystick_node.api.call_dispatch import CallLimit
 from tallystick_node.api.server import _OPTIONS
 from tests.wait import until
 

@@ -21,9 +21,8 @@ from tallystick_node.access.needs import Need, Reach, denied, grant_command
 from tallystick_node.access.permissions import Kind
 from tallystick_node.access.rules import Right
 from tallystick_node.api import calls
-from tallystick_node.api.call_methods import CallContext, Together
-from tallystick_node.api.guard.groups import guard_together
-from tallystick_node.api.guard.handlers import GuardedMethods
+from tallystick_node.api.calls import CallContext, Together
+from tallystick_node.api.guard.handlers import GuardedMethods, guard_together
 from tallystick_node.api.guard.rights import RIGHTS
 from tests.cluster.harness.raw_grpc import raw_channel, refusal, send_bytes
 from tests.unit.access.audit.helpers import logged

@@ -6,7 +6,7 @@ import pytest
 
 from tallystick import Compacted, Reason, Unavailable
 from tallystick.v1.common_pb2 import Revision
-from tallystick_node.api.revisions import NoHistory, position_in, position_of, revision, revisions_are_of
+from tallystick_node.api.headers import NoHistory, position_in, position_of, revision, revisions_are_of
 
 
 def test_a_node_that_has_applied_nothing_does_not_judge() -> None:

@@ -15,6 +15,9 @@ from tallystick.errors import AlreadyExists, NoLeader, NotFound, Reason, Tallyst
 from tallystick.peer.v1.peer_pb2 import MemberChange
 from tallystick.testing.ports import FreeAddresses
 from tallystick.v1 import cluster_pb2
+from tallystick_node.access.active_rules import ActiveRules
+from tallystick_node.access.authentication import Authenticator
+from tallystick_node.access.guard import Guard
 from tallystick_node.api.cluster import ClusterServicer, MemberServicer
 from tallystick_node.api.headers import Headers, NodePosition
 from tallystick_node.api.logs import StateServicer
@@ -134,17 +137,18 @@ class MemberNode:
 
     def __init__(self, control: FakeControl, node_id: str, endpoint: str, state: StateServicer) -> None:
         self.control, self.node_id, self.endpoint = control, node_id, endpoint
-        headers = Headers(node_id, self._node_position)
+        headers = Headers(node_id, self)
         members = MemberServicer(
             Forwarding(control, node_id), lambda found: control.describe(found, leads=self.leads), headers
         )
-        self.server = ClientServer(RealHost(), state, ClusterServicer(self._status, headers), 100, members)
+        servicers, rules = [state, ClusterServicer(self._status, headers), members], ActiveRules()
+        self.server = ClientServer(RealHost(), servicers, 100, Guard(rules, Authenticator(rules)))
 
     @property
     def leads(self) -> bool:
         return self.control.leader_id == self.node_id
 
-    def _node_position(self) -> NodePosition:
+    def node_position(self) -> NodePosition:
         leader = self.control.members.get(self.control.leader_id)
         return NodePosition(1, leader.client_endpoint if leader is not None else "", 0)
 

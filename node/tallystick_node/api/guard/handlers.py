@@ -1,23 +1,28 @@
-"""Puts the guard before each method of a gRPC server."""
+"""Puts the guard before each method of a gRPC server: for single calls, for groups of calls, and for streams."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, cast
+import asyncio
+import contextlib
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Final, NoReturn, cast
 
 import grpc
+from google.protobuf.message import DecodeError
 
-from tallystick.errors import Denied, TallystickError
-from tallystick_node.access.active_rules import RECHECK
+from tallystick._shield import shield
+from tallystick.errors import Denied, Reason, TallystickError, Undecided
+from tallystick_node.access import limits as guard_limits
+from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Principal, Requirement
+from tallystick_node.access.identity import Credentials, certificate_name
 from tallystick_node.api import calls
-from tallystick_node.api.call_methods import Method, Together
-from tallystick_node.api.calls import Context, KnownContext
-from tallystick_node.api.guard.callers import GrpcContext
-from tallystick_node.api.guard.groups import guard_together
-from tallystick_node.api.guard.rights import RIGHTS, Row
-from tallystick_node.api.guard.streams import GuardedStream
+from tallystick_node.api.calls import Context, KnownContext, Method, Together
+from tallystick_node.api.guard.rights import RIGHTS, Row, identity_only
+
+_AUTHORIZATION: Final = "authorization"
 
 
 class GuardedMethods:
@@ -25,12 +30,14 @@ class GuardedMethods:
 
     Attributes:
         unary: the guarded unary methods by path, for connections that carry calls.
+        services: the full names of the services that were added.
     """
 
     def __init__(self, server: Any, guard: Guard) -> None:
         self._server = server
         self._guard = guard
         self.unary: dict[str, Method] = {}
+        self.services: list[str] = []
 
     def add_generic_rpc_handlers(self, _handlers: Sequence[grpc.GenericRpcHandler[Any, Any]]) -> None:
         """Do nothing: the generated code passes the same methods to `add_registered_method_handlers`."""
@@ -40,6 +47,7 @@ class GuardedMethods:
         guarded = {name: self._guarded(f"/{service}/{name}", name, handler) for name, handler in handlers.items()}
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
+        self.services.append(service)
 
     def together(self, methods: Mapping[str, Together]) -> dict[str, Together]:
         """Return the ways to handle calls together, by path, behind the guard."""
@@ -68,7 +76,7 @@ class GuardedMethods:
         guard = self._guard
 
         async def handle(request: Any, context: Any) -> Any:
-            known = context if isinstance(context, KnownContext) else GrpcContext(guard, context)
+            known = context if isinstance(context, KnownContext) else _GrpcContext(guard, context)
             call = Admission(cast("Principal", known.principal), name, requirement, request)
             result = CANCELLED
             try:
@@ -89,10 +97,307 @@ class GuardedMethods:
         self, name: str, row: Row, method: Callable[[Any, Any], Any], *, has_messages: bool
     ) -> Callable[[Any, Any], Awaitable[Any]]:
         async def handle(request: Any, context: Context) -> None:
-            await GuardedStream(self._guard, context, name, row).serve(method, request, has_messages=has_messages)
+            await _GuardedStream(self._guard, context, name, row).serve(method, request, has_messages=has_messages)
 
         return handle
 
 
 async def _without_row(_request: Any, context: Any) -> Any:
     await calls.abort(context, Denied("nobody may call this method: the table of rights has no row for it"))
+
+
+def principal_of(guard: Guard, context: Context) -> Principal:
+    """Return the caller of a gRPC call, from its connection's certificate and its metadata."""
+    auth = context.auth_context()
+    name, needs_token = "", False
+    if "x509_pem_cert" in auth:
+        name = certificate_name(_texts(auth, "peer_dns"), _texts(auth, "x509_common_name"))
+    else:
+        needs_token = b"ssl" in auth.get("transport_security_type", ())
+    return guard.caller(Credentials(name, _token(context), needs_token), context.peer())
+
+
+def _texts(auth: Mapping[str, Iterable[bytes]], key: str) -> list[str]:
+    return [bytes(value).decode("utf-8", "replace") for value in auth.get(key, ())]
+
+
+def _token(context: Context) -> str | None:
+    for key, value in context.invocation_metadata() or ():
+        if key == _AUTHORIZATION and isinstance(value, str):
+            scheme, _, token = value.partition(" ")
+            if scheme.lower() == "bearer":
+                return token.strip()
+    return None
+
+
+class _GrpcContext(KnownContext):
+    """The part of `grpc.aio.ServicerContext` that the services use, for a gRPC call of its own."""
+
+    def __init__(self, guard: Guard, context: Context) -> None:
+        self._context = context
+        self.principal: Principal = principal_of(guard, context)
+
+    def time_remaining(self) -> float | None:
+        """Return the seconds until the deadline, or None if there is none."""
+        return self._context.time_remaining()
+
+    def peer(self) -> str:
+        """Return the client's address."""
+        return self._context.peer()
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
+        """Return the names in the client's certificate."""
+        return self._context.auth_context()
+
+    def invocation_metadata(self) -> Any:
+        """Return the metadata of the call."""
+        return self._context.invocation_metadata()
+
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        """End the call with a status."""
+        await self._context.abort(code, details, trailing_metadata)
+        raise AssertionError("abort raises")
+
+
+def guard_together(name: str, requirement: Requirement, together: Together) -> Together:
+    """Return the way to handle calls together that checks each of them. A refusal concerns only its own call."""
+
+    def key(request: Any, client: Any) -> Hashable | None:
+        # A refused call runs alone, so that its time does not reveal whether its agent exists.
+        return together.key(request, client) if client.caller.principal.may(requirement, request) else None
+
+    async def handle(requests: Sequence[Any], contexts: Sequence[Context]) -> Sequence[Any]:
+        calls = [
+            Admission(cast("Principal", cast("Any", context).principal), name, requirement, request)
+            for request, context in zip(requests, contexts, strict=True)
+        ]
+        return await _Group(together, calls, requests, contexts).serve()
+
+    return Together(key, handle)
+
+
+class _Group:
+    """`_running` has the indexes of the calls that are still served."""
+
+    def __init__(
+        self, together: Together, calls: Sequence[Admission], requests: Sequence[Any], contexts: Sequence[Context]
+    ) -> None:
+        self._together = together
+        self._calls = calls
+        self._requests = requests
+        self._contexts = contexts
+        self._results: list[Any] = [None] * len(calls)
+        self._running: list[int] = []
+        self._is_partly_committed = False
+
+    async def serve(self) -> list[Any]:
+        """Return a response or an error for each call."""
+        for at, call in enumerate(self._calls):
+            try:
+                call.admit_now()
+                self._running.append(at)
+            except TallystickError as error:
+                self._results[at] = error
+        RECHECK.set(self._recheck)
+        unfinished = CANCELLED
+        try:
+            while self._running:  # each further round has fewer calls
+                await self._round()
+        except Exception:
+            unfinished = Reason.INTERNAL
+            raise
+        finally:
+            for call, result in zip(self._calls, self._results, strict=True):
+                call.end(result.reason if isinstance(result, TallystickError) else unfinished if result is None else OK)
+        return self._results
+
+    async def _round(self) -> None:
+        running = self._running
+        try:
+            results = await self._together.handle(
+                [self._requests[at] for at in running], [self._contexts[at] for at in running]
+            )
+        except RevokedInGroupError as revoked:
+            self._is_partly_committed |= revoked.is_partly_committed
+            self._end_unrepeatable()
+            return
+        except TallystickError as error:
+            results = [error] * len(running)
+        for at, result in zip(running, results, strict=True):
+            if self._results[at] is None:
+                self._results[at] = result
+        self._running = []
+
+    def _recheck(self) -> None:
+        is_revoked = False
+        for at in self._running:
+            try:
+                self._calls[at].recheck()
+            except Denied as error:
+                self._results[at], is_revoked = error, True
+        if is_revoked:
+            raise RevokedInGroupError
+
+    def _end_unrepeatable(self) -> None:
+        """Keep the calls that can be handled again. A group may be several proposals, of which some are committed."""
+        for at in self._running:
+            if self._is_partly_committed and isinstance(self._results[at], Denied):
+                self._results[at] = Undecided(f"the write may have been committed; then: {self._results[at].message}")
+            elif self._results[at] is None and getattr(self._requests[at], "idempotency_key", None) == "":
+                self._results[at] = Undecided(
+                    "the access rules changed during this write, which has no idempotency key"
+                )
+        self._running = [at for at in self._running if self._results[at] is None]
+
+
+class _GuardedStream(_GrpcContext):
+    """One stream, and the context that its method gets.
+
+    It checks each message, and ends the stream when its access is revoked or its token expires. The method runs in a
+    task of its own, since a handler whose own task is cancelled sends no status.
+    """
+
+    def __init__(self, guard: Guard, context: Context, name: str, row: Row) -> None:
+        super().__init__(guard, context)
+        self._name = name
+        self._row = row
+        self._first_write: asyncio.Future[None] | None = None
+        self._status: tuple[grpc.StatusCode, str, Any] | None = None
+        self._unanswered = 0
+        """Messages less responses. It has a meaning only if each message gets one response."""
+        self._answered = asyncio.Event()
+
+    async def serve(self, method: Callable[[Any, Any], Any], request: Any, *, has_messages: bool) -> None:
+        """Run a method, which yields or writes its responses. With `has_messages`, `request` is the client's stream."""
+        requirement = (
+            Requirement(identity_only, self._row.is_always_enforced) if has_messages else self._row.requirement
+        )
+        call = self._call = Admission(self.principal, self._name, requirement, request)
+        result = CANCELLED
+        try:
+            try:
+                if has_messages:
+                    await self._admit_sender(request)
+                else:
+                    await call.admit()
+                    call.open()
+                await self._run_until_revoked(method, self._checked(request) if has_messages else request)
+            except TallystickError as error:
+                await calls.abort(self, error)
+            result = OK
+        except grpc.aio.AbortError:
+            result = self.reason or result
+            if self._status is None:
+                raise
+        finally:
+            call.end(result)
+        if self._status is not None:
+            await self._send_status(*self._status)
+
+    async def write(self, message: Any) -> None:
+        """Send a response."""
+        if self._first_write is None:  # gRPC notes only after a write that it has sent the headers, so it must finish
+            self._first_write = asyncio.ensure_future(self._context.write(message))
+            self._first_write.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            await shield(self._first_write)
+        else:
+            await self._context.write(message)
+        if self._call.stream is not None:
+            self._call.stream.sent += 1
+
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
+        """End the method. The status is sent after that, so a client that reads nothing holds none of its resources."""
+        self._status = (code, details, trailing_metadata)
+        raise grpc.aio.AbortError
+
+    async def _admit_sender(self, messages: AsyncIterator[Any]) -> None:
+        try:
+            await self._call.admit()
+        except TallystickError:
+            await _drain(messages)
+            raise
+
+    async def _send_status(self, code: grpc.StatusCode, details: str, trailing_metadata: Any) -> None:
+        if self._first_write is not None:
+            await asyncio.wait((self._first_write,))
+        await self._context.abort(code, details, trailing_metadata)
+
+    async def _run_until_revoked(self, method: Callable[[Any, Any], Any], request: Any) -> None:
+        revoked = asyncio.create_task(self._call.revoked(), name="until revoked")
+        running = asyncio.create_task(self._run(method, request), name=self._name)
+        running.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # avoids an asyncio warning
+        try:
+            await asyncio.wait((running, revoked), return_when=asyncio.FIRST_COMPLETED)
+            if running.done():
+                return running.result()
+            raise revoked.result()
+        finally:
+            revoked.cancel()
+            running.cancel()
+            await asyncio.wait((running, revoked))
+
+    async def _run(self, method: Callable[[Any, Any], Any], request: Any) -> None:
+        RECHECK.set(self._call.recheck)
+        responses = method(request, self)
+        if inspect.isawaitable(responses):
+            await responses
+            return
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                self._call.recheck()  # the task that waits for a revocation may not have run yet
+                await self.write(response)
+                self._unanswered -= 1
+                self._answered.set()
+
+    async def _checked(self, messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        """Yield the messages that are allowed."""
+        row, requirement, first = self._row, self._row.requirement, None
+        async for message in messages:
+            try:
+                is_refused = row.refusal is not None and not self.principal.may(requirement, message)
+                if is_refused and await self._answer_refusal(message):
+                    continue
+                if first is None:
+                    first = message
+                    await self._open_with(message)
+                else:
+                    await self._call.admit_more(row.later(first, message))
+            except TallystickError:
+                await _drain(messages)
+                raise
+            self._unanswered += 1
+            yield message
+
+    async def _answer_refusal(self, message: Any) -> bool:
+        """Refuse one request, after the responses to the earlier ones. Return False if newer rules allow it."""
+        alone = Admission(self.principal, self._name, self._row.requirement, message)
+        try:
+            await alone.admit()
+        except Denied as error:
+            alone.end(error.reason)
+            if error.reason is not Reason.DENIED or self._row.refusal is None:
+                raise
+            while self._unanswered:
+                self._answered.clear()
+                await self._answered.wait()
+            await self.write(self._row.refusal(error))
+            return True
+        return False
+
+    async def _open_with(self, first: Any) -> None:
+        """The first audit line waits for the first message, which names the object."""
+        if self._row.trim is not None:
+            self._row.trim(first, self.principal)
+        await self._call.admit_more(self._row.needs(first))
+        self._call.open()
+        if self._call.stream is not None:
+            self._call.stream.received = 1
+
+
+async def _drain(messages: AsyncIterator[Any]) -> None:
+    """Drop messages until the client pauses. A gRPC client whose write fails reports that in place of the status."""
+    with contextlib.suppress(TimeoutError, StopAsyncIteration, DecodeError):
+        async with asyncio.timeout(guard_limits.DRAIN_S):
+            while True:
+                async with asyncio.timeout(guard_limits.DRAIN_PAUSE_S):
+                    await anext(aiter(messages))

@@ -14,12 +14,9 @@ import grpc
 from tallystick._rpc.call_stream import FrameOptions, MultiplexedChannel
 from tallystick.errors import NotFound, Reason
 from tallystick.v1 import calls_pb2_grpc
-from tallystick_node.api.call_dispatch import Methods
-from tallystick_node.api.call_frames import CallPort, FramesAddress
-from tallystick_node.api.call_limit import CallLimit
-from tallystick_node.api.call_methods import Method, Together
-from tallystick_node.api.call_stream import CallServicer
-from tallystick_node.api.calls import Context, abort
+from tallystick_node.api.call_dispatch import CallLimit, Methods
+from tallystick_node.api.call_stream import CallPort, CallServicer, FramesAddress
+from tallystick_node.api.calls import Context, Method, Together, abort
 from tests.wait import until
 
 TIMEOUT_S = 20.0

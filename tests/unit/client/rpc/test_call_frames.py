@@ -14,7 +14,7 @@ from tallystick._rpc import call_limits, call_stream
 from tallystick._rpc.retry import failure_of
 from tallystick._rpc.tls import TLS, ssl_context
 from tallystick_node.api.call_dispatch import CallDispatch
-from tallystick_node.api.call_frames import FrameCalls, server_context
+from tallystick_node.api.call_stream import FrameCalls, server_context
 from tests.unit.client.rpc.call_server import TIMEOUT_S, over_tcp, serving
 from tests.unit.client.rpc.test_tls import self_signed
 from tests.wait import until
