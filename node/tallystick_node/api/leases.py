@@ -1,68 +1,74 @@
-"""Implements `tallystick.v1.LeaseService`: acquires, renews, releases and lists write leases."""
+"""Implements `tallystick.v1.LeaseService`: acquires, renews, releases and lists write leases.
+
+`services/lease_expiry.py` ends those that are not renewed.
+"""
 
 from __future__ import annotations
 
 from functools import partial
 
-from tallystick.errors import Refused
+from tallystick.errors import Invalid, Reason, Refused
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
-from tallystick_node.api.headers import Headers
-from tallystick_node.services.leases import LeaseService
+from tallystick_node.core import limits
+from tallystick_node.core.checks import check_name, check_target
+from tallystick_node.core.leases import AcquireLease, LeaseResult, ReleaseLease, RenewLease
+from tallystick_node.services import visible
+from tallystick_node.services.visible import visible_page
+from tallystick_node.versions import Since
 
 
-class LeaseServicer(calls.Servicer, lease_pb2_grpc.LeaseServiceServicer):
+class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
     """Implements `tallystick.v1.LeaseService`."""
 
     add_to = lease_pb2_grpc.add_LeaseServiceServicer_to_server
-
-    def __init__(self, leases: LeaseService, headers: Headers) -> None:
-        self._leases = leases
-        self._headers = headers
 
     @calls.unary
     async def AcquireLease(
         self, request: lease_pb2.AcquireLeaseRequest, context: Context
     ) -> lease_pb2.AcquireLeaseResponse:
-        done = await self._leases.acquire(
-            messages.target(request.agent),
-            request.holder,
-            request.ttl_ms,
-            seen_epoch=request.seen_epoch,
-            actor=calls.actor(context, request.actor),
-            timeout_s=calls.timeout_s(context),
-        )
+        target, actor = messages.target(request.agent), calls.actor(context, request.actor)
+        timeout_s = calls.timeout_s(context)
+        seen_epoch = request.seen_epoch if self._log.version >= Since.DONE_LEASES else 0
+        command = AcquireLease(self._log.unix_ms(), target, request.holder, request.ttl_ms, actor, seen_epoch)
+        done = await self._log.submit(command, timeout_s, LeaseResult)
         return lease_pb2.AcquireLeaseResponse(
             header=self._headers.make(), lease=messages.lease(done.record), replayed=done.replayed
         )
 
     @calls.unary
     async def RenewLease(self, request: lease_pb2.RenewLeaseRequest, context: Context) -> lease_pb2.RenewLeaseResponse:
-        done = await self._leases.renew(
-            messages.target(request.agent), request.epoch, timeout_s=calls.timeout_s(context)
-        )
+        timeout_s = calls.timeout_s(context)
+        command = RenewLease(self._log.unix_ms(), messages.target(request.agent), request.epoch)
+        done = await self._log.submit(command, timeout_s, LeaseResult)
         return lease_pb2.RenewLeaseResponse(header=self._headers.make(), lease=messages.lease(done.record))
 
     @calls.unary
     async def RenewLeases(
         self, request: lease_pb2.RenewLeasesRequest, context: Context
     ) -> lease_pb2.RenewLeasesResponse:
-        leases = [(messages.target(each.agent), each.epoch) for each in request.leases]
-        outcomes = await self._leases.renew_many(leases, timeout_s=calls.timeout_s(context))
+        if len(request.leases) > limits.LEASES_RENEWED:
+            raise Invalid(
+                f"{len(request.leases)} leases, at most {limits.LEASES_RENEWED} are renewed at once",
+                reason=Reason.TOO_LARGE,
+                metadata={"field": "leases", "limit": str(limits.LEASES_RENEWED)},
+            )
+        timeout_s, now_ms = calls.timeout_s(context), self._log.unix_ms()
+        commands = [(RenewLease(now_ms, messages.target(each.agent), each.epoch), "") for each in request.leases]
+        outcomes = await self._log.submit_all(commands, timeout_s, LeaseResult)
         return lease_pb2.RenewLeasesResponse(header=self._headers.make(), renewals=map(_renewal, outcomes))
 
     @calls.unary
     async def ReleaseLease(
         self, request: lease_pb2.ReleaseLeaseRequest, context: Context
     ) -> lease_pb2.ReleaseLeaseResponse:
-        done = await self._leases.release(
-            messages.target(request.agent),
-            request.epoch,
-            is_done=request.is_done,
-            actor=calls.actor(context, request.actor),
-            timeout_s=calls.timeout_s(context),
-        )
+        """End a lease. Not only its holder may do so, but also a client that takes over from a lost holder."""
+        target, actor = messages.target(request.agent), calls.actor(context, request.actor)
+        timeout_s = calls.timeout_s(context)
+        is_done = request.is_done and self._log.version >= Since.DONE_LEASES
+        command = ReleaseLease(self._log.unix_ms(), target, request.epoch, actor, is_done)
+        done = await self._log.submit(command, timeout_s, LeaseResult)
         return lease_pb2.ReleaseLeaseResponse(
             header=self._headers.make(), lease=messages.lease(done.record), replayed=done.replayed
         )
@@ -72,21 +78,27 @@ class LeaseServicer(calls.Servicer, lease_pb2_grpc.LeaseServiceServicer):
         self, request: lease_pb2.DescribeLeaseRequest, context: Context
     ) -> lease_pb2.DescribeLeaseResponse:
         target = messages.target(request.agent)
-        record = await self._leases.lease(target, read_options(request.options, context))
+        check_target(target)
+        await self._log.ready(read_options(request.options, context))
+        record = self._log.read_or_stop(lambda: self._reads.leases.lease(target))
         info = messages.lease(record) if record is not None else messages.no_lease(target)
         return lease_pb2.DescribeLeaseResponse(header=self._headers.make(), lease=info)
 
     @calls.unary
     async def ListLeases(self, request: lease_pb2.ListLeasesRequest, context: Context) -> lease_pb2.ListLeasesResponse:
         after = messages.target(request.after) if request.HasField("after") else None
-        how = read_options(request.options, context)
-        rights = partial(calls.permissions, context)
-        page = await self._leases.leases(request.namespace, request.prefix, after, request.limit, how, rights)
+        check_name("namespace", request.namespace)
+        if request.prefix:
+            check_name("prefix", request.prefix)
+        await self._log.ready(read_options(request.options, context))
+        narrow = visible.agents(partial(calls.permissions, context), request.namespace)
+        read = partial(self._reads.leases.leases, request.namespace, request.prefix, after)
+        page = await visible_page(self._log, request.prefix, after.agent if after else "", request.limit, narrow, read)
         listed = [messages.lease(record) for record in page.items]
         return lease_pb2.ListLeasesResponse(header=self._headers.make(), leases=listed, more=page.more)
 
 
-def _renewal(refused: Refused | None) -> lease_pb2.LeaseRenewal:
-    if refused is None:
-        return lease_pb2.LeaseRenewal()
-    return lease_pb2.LeaseRenewal(reason=refused.reason, message=refused.message, metadata=refused.metadata)
+def _renewal(outcome: LeaseResult | Refused) -> lease_pb2.LeaseRenewal:
+    if isinstance(outcome, Refused):
+        return lease_pb2.LeaseRenewal(reason=outcome.reason, message=outcome.message, metadata=outcome.metadata)
+    return lease_pb2.LeaseRenewal()

@@ -23,11 +23,19 @@ from tallystick_node.api.headers import Headers, has_reached, position_of, revis
 from tallystick_node.core import limits
 from tallystick_node.core.logs import AppendResult, Checkpoint, CheckpointEvent
 from tallystick_node.feed.feed import EventFilter
-from tallystick_node.services.leases import LeaseService
 from tallystick_node.services.logs import LogService, WriteOptions
 from tallystick_node.services.replicated_log import Consistency, ReadOptions
 from tallystick_node.services.retention.service import RetentionService
-from tallystick_node.storage.state.queries import At, AtCheckpoint, AtLastTurn, AtSeq, AtTime, Head, StateRead
+from tallystick_node.storage.state.queries import (
+    At,
+    AtCheckpoint,
+    AtLastTurn,
+    AtSeq,
+    AtTime,
+    Head,
+    StateQueries,
+    StateRead,
+)
 
 WINDOW_REQUESTS: Final = 64
 """Maximum number of requests of a stream that wait here. HTTP/2 flow control delays further ones."""
@@ -98,9 +106,9 @@ class StateServicer(calls.Servicer, state_pb2_grpc.StateServiceServicer):
 
     add_to = state_pb2_grpc.add_StateServiceServicer_to_server
 
-    def __init__(self, store: LogService, leases: LeaseService, retention: RetentionService, headers: Headers) -> None:
+    def __init__(self, store: LogService, reads: StateQueries, retention: RetentionService, headers: Headers) -> None:
         self._store = store
-        self._leases = leases
+        self._reads = reads
         self._retention = retention
         self._headers = headers
 
@@ -277,7 +285,7 @@ class StateServicer(calls.Servicer, state_pb2_grpc.StateServiceServicer):
         listed = [
             messages.agent(
                 log,
-                self._leases.known(log.target),
+                self._store._log.read_or_stop(partial(self._reads.leases.lease, log.target)),  # noqa: SLF001
                 self._retention.anchor(log),
                 self._store.state_version(log),
             )

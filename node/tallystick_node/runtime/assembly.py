@@ -67,7 +67,6 @@ from tallystick_node.services.causality import CausalityService
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.erasures import ErasureService
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
-from tallystick_node.services.leases import LeaseService
 from tallystick_node.services.logs import LogService
 from tallystick_node.services.merges import MergeService
 from tallystick_node.services.payload_collection import PayloadCollectionTask
@@ -314,11 +313,11 @@ class NodeParts:
             new_key=lambda: self._host.random_bytes(16).hex(),
             version=lambda: self.replica.version,
         )
-        leases = LeaseService(self._log, self.database.reads.leases, self.time.unix_ms, lambda: self.replica.version)
+        log, reads = self._log, self.database.reads
         causality = CausalityService(self._log, self.database.reads.causality, self.feed, self.contexts.observed)
         self.maintenance = MaintenanceServicer(self.status.report, headers, self._log)
         servicers = [
-            StateServicer(store, leases, self._retention, headers),
+            StateServicer(store, reads, self._retention, headers),
             ClusterServicer(self.status.report, headers),
             MemberServicer(
                 self.runner,
@@ -336,7 +335,7 @@ class NodeParts:
                 self.contexts.maintenance,
                 headers,
             ),
-            LeaseServicer(leases, headers),
+            LeaseServicer(log, reads, headers),
             StepServicer(
                 StepService(self._log, self.database.reads.steps, checks, self.time.unix_ms, self.replica),
                 headers,

@@ -164,16 +164,16 @@ class ReplicatedLog:
     ) -> list[OutcomeT | Refused]:
         """Commit commands, each with its `key`, in order and in few proposals. Return a result or refusal for each.
 
+        The timeout applies to each proposal. There is only one, unless the commands exceed the size of a command.
+
         Raises:
             Unavailable, Undecided: as `propose`.
         """
         encoded = [_encode_or_refuse(command, key) for command, key in commands]
-        clock = asyncio.get_running_loop().time
-        ends_s = clock() + timeout_s
         outcomes: list[Outcome] = []
         with undecided_once_any(outcomes, len(commands)):
             for batch in batch_commands(each for each in encoded if isinstance(each, bytes)):
-                outcomes += await self.propose(batch, max(0.0, ends_s - clock()))
+                outcomes += await self.propose(batch, timeout_s)
         rest = iter(outcomes)
         return [result_or_refusal(next(rest), expected) if isinstance(each, bytes) else each for each in encoded]
 

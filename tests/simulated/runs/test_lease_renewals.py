@@ -15,10 +15,9 @@ from tallystick import Client, Invalid, Lease, Reason, StaleOwner
 from tallystick.leases import renewals
 from tallystick.testing import SimCluster
 from tallystick.v1 import common_pb2, lease_pb2
-from tallystick_node.api.leases import LeaseServicer
+from tallystick_node.api.leases import LeaseService, LeaseServicer
 from tallystick_node.core import limits
 from tallystick_node.core.types import Target
-from tallystick_node.services.leases import LeaseService
 
 TTL_S = 3.0
 

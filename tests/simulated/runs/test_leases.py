@@ -10,10 +10,10 @@ import pytest
 
 from tallystick import Agent, Conflict, Invalid, Lease, LeaseChange, LeaseEvent, Reason, StaleOwner, ops
 from tallystick.testing import SimCluster
+from tallystick_node.api.leases import LeaseService
 from tallystick_node.core.leases import LeaseResult
 from tallystick_node.core.types import Target
 from tallystick_node.services.lease_expiry import TICK_S
-from tallystick_node.services.leases import LeaseService
 
 TTL_S = 3.0
 SOON_S = 2.0

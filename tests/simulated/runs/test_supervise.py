@@ -348,7 +348,7 @@ def test_who_pauses_between_two_attempts_learns_that_the_agent_is_done(monkeypat
 
 @pytest.mark.slow
 def test_while_a_node_is_older_each_supervisor_runs_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick_node.services.leases._DONE_SINCE", 99)
+    monkeypatch.setattr("tallystick_node.api.leases._DONE_SINCE", 99)
 
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()
