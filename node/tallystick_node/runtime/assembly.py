@@ -62,13 +62,11 @@ from tallystick_node.runtime.status import NodeStatus
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.access import AccessService, report_missing_tls
 from tallystick_node.services.applier import EntryApplier, Outcomes
-from tallystick_node.services.branches import BranchService
 from tallystick_node.services.causality import CausalityService
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.erasures import ErasureService
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.logs import LogService
-from tallystick_node.services.merges import MergeService
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.payloads import PayloadService
 from tallystick_node.services.read_gate import ReadGate
@@ -340,11 +338,7 @@ class NodeParts:
                 StepService(self._log, self.database.reads.steps, checks, self.time.unix_ms, self.replica),
                 headers,
             ),
-            BranchServicer(
-                BranchService(self._log, self.database.reads, self.time.unix_ms, lambda: self.replica.version),
-                MergeService(self._log, self.database.reads.merges, lambda: self.replica.version),
-                headers,
-            ),
+            BranchServicer(log, reads, headers),
             TeamServicer(
                 TeamService(self._log, self.database.reads, checks, self.time.unix_ms, lambda: self.replica.version),
                 headers,

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import enum
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence, Sized
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence, Sized
 from dataclasses import dataclass
 from typing import Final, TypeVar, cast
 
@@ -338,6 +338,17 @@ class ReplicatedLog:
             return await look()
         except (DatabaseDamagedError, DiskFailedError) as error:
             raise self.stop_for_damage(error) from error
+
+    async def read_in_steps(self, search: Generator[object, None, Found]) -> Found:
+        """Return the result of a long query. Other tasks run whenever it yields. Errors are as in `read_or_stop`."""
+        with contextlib.closing(search):
+            while True:
+                try:
+                    self.read_or_stop(lambda: next(search))
+                except StopIteration as ended:
+                    found: Found = ended.value
+                    return found
+                await asyncio.sleep(0)
 
     def stop_for_damage(self, error: DatabaseDamagedError | DiskFailedError) -> Corrupt | Unavailable:
         """Stop the node, and return the error to raise."""

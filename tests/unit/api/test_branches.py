@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
+from tallystick.v1 import branch_pb2
+from tallystick_node.api.branches import BranchServicer
 from tallystick_node.core.branches import ForkResult, ForkTeam
-from tallystick_node.core.types import Target
-from tallystick_node.services.branches import BranchService
-from tallystick_node.services.logs import WriteOptions
-from tallystick_node.services.replicated_log import ReadOptions, ReplicatedLog
-from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.services.replicated_log import ReadOptions
+from tests.unit.api.servicers import HEADERS, Context
 
 
 @pytest.mark.parametrize(("version", "is_asked"), [(1, False), (2, True)])
@@ -26,9 +24,10 @@ async def test_team_checkpoints_are_used_once_every_node_does(version: int, *, i
     async def ready(read_from: ReadOptions) -> None:
         assert read_from.position == 7
 
-    log = cast("ReplicatedLog", SimpleNamespace(submit=submit, ready=ready, read_or_stop=lambda look: look()))
-    reads = cast("StateQueries", SimpleNamespace(transaction_end=lambda position: position))
-    service = BranchService(log, reads, lambda: 0, lambda: version)
-    await service.fork_team(WriteOptions(Target("demo", "crew/", "main"), "", None, "me", 1.0), "b", 7)
+    log = SimpleNamespace(submit=submit, ready=ready, read_or_stop=lambda look: look(), unix_ms=int, version=version)
+    reads = SimpleNamespace(transaction_end=lambda position: position)
+    request = branch_pb2.ForkTeamRequest(namespace="demo", prefix="crew/", branch="b")
+    request.revision.group, request.revision.position = HEADERS.history.group, 7
+    await BranchServicer(log, reads, HEADERS).ForkTeam(request, Context())
     (command,) = asked
     assert isinstance(command, ForkTeam) and command.from_checkpoint is is_asked
