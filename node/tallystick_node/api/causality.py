@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TypeAlias
 
-from tallystick.v1 import causality_pb2, causality_pb2_grpc, common_pb2, step_pb2
+from tallystick.v1 import causality_pb2, causality_pb2_grpc, common_pb2
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers
@@ -45,20 +44,6 @@ class CausalityServicer(calls.Servicer, causality_pb2_grpc.CausalityServiceServi
         async with contextlib.aclosing(watching) as changes:
             async for each in changes:
                 yield changed(each, self._headers.make())
-
-
-StepRequest: TypeAlias = (
-    step_pb2.BeginStepRequest
-    | step_pb2.EndStepRequest
-    | step_pb2.CompleteStepRequest
-    | step_pb2.BeginTurnRequest
-    | step_pb2.EndTurnRequest
-)
-
-
-def observed_in(request: StepRequest) -> common_pb2.Observed | None:
-    """Return the reads that a request reports, or None."""
-    return request.observed if request.HasField("observed") else None
 
 
 def log_point(message: causality_pb2.LogPoint) -> tuple[Target, int]:

@@ -1,21 +1,50 @@
-"""Implements `tallystick.v1.StepService`: begins, ends and reads steps and turns."""
+"""Implements `tallystick.v1.StepService`: begins, ends and reads steps and turns.
+
+Each write appends a mutation of a reserved kind, which is built here; `core` decides whether the log accepts it. A
+change of the state is validated as an append is.
+"""
 
 from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from tallystick.errors import Invalid
-from tallystick.v1 import step_pb2, step_pb2_grpc
+from tallystick.errors import Invalid, Reason, Unavailable
+from tallystick.v1 import common_pb2, step_pb2, step_pb2_grpc
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
-from tallystick_node.api.causality import observed_in
 from tallystick_node.api.headers import Headers
+from tallystick_node.api.logs import catch_up_for_adds, check_adds
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.logs import MutationEvent
-from tallystick_node.core.steps import StepRecord, StepStatus, TurnResult
+from tallystick_node.core.steps import (
+    BeginStep,
+    BeginTurn,
+    EndStep,
+    EndTurn,
+    StepRecord,
+    StepResult,
+    StepStatus,
+    TurnResult,
+    effect_key,
+)
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.steps import Failure, failure_of, refused_change_of, result_of
-from tallystick_node.services.logs import WriteOptions
-from tallystick_node.services.steps import Completion, StepService
+from tallystick_node.encoding.steps import (
+    Failure,
+    completed_mutation,
+    failed_mutation,
+    failure_of,
+    refused_change_of,
+    result_of,
+    step_begun_mutation,
+    turn_begun_mutation,
+    turn_ended_mutation,
+)
+from tallystick_node.services.applier import Outcomes
+from tallystick_node.services.replicated_log import ReplicatedLog, page_items
+from tallystick_node.services.schema_checks import SchemaChecks
+from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.versions import Since
 
 WriteRequest: TypeAlias = (
     step_pb2.BeginStepRequest
@@ -26,79 +55,135 @@ WriteRequest: TypeAlias = (
 )
 
 
-class StepServicer(calls.Servicer, step_pb2_grpc.StepServiceServicer):
+class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
     """Implements `tallystick.v1.StepService`."""
 
     add_to = step_pb2_grpc.add_StepServiceServicer_to_server
 
-    def __init__(self, steps: StepService, headers: Headers) -> None:
-        self._steps = steps
-        self._headers = headers
+    def __init__(
+        self,
+        log: ReplicatedLog,
+        reads: StateQueries,
+        headers: Headers,
+        checks: SchemaChecks,
+        replica: Replica[Outcomes],
+    ) -> None:
+        super().__init__(log, reads, headers)
+        self._checks = checks
+        self._replica = replica
 
     @calls.unary
     async def BeginStep(self, request: step_pb2.BeginStepRequest, context: Context) -> step_pb2.BeginStepResponse:
-        write = _write(request, context)
-        done = await self._steps.begin(
-            write,
-            request.name,
-            retry_of=request.retry_of,
-            input_digest=request.input_digest,
-            cause=request.cause,
-            epoch=request.epoch,
-            observed=observed_in(request),
+        """Begin an attempt at a step. If the step is running or completed, return it unchanged."""
+        target, name, timeout_s = messages.target(request.agent), request.name, calls.timeout_s(context)
+        await self._log.wait_begun(timeout_s)
+        mutation = step_begun_mutation(
+            name, request.retry_of + 1, request.input_digest, request.cause, _observed(request)
         )
-        step = self._step(write.target, done.record, done.end)
+        command = BeginStep(
+            self._log.unix_ms(),
+            target,
+            name,
+            request.retry_of,
+            mutation,
+            epoch=request.epoch,
+            actor=calls.actor(context, request.actor),
+            has_named_effect=self._log.version >= Since.STEP_CHANGES,
+        )
+        done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
         return step_pb2.BeginStepResponse(
             header=self._headers.make(),
-            step=step,
+            step=self._step(target, done.record, done.end),
             granted=done.is_granted,
             replayed=done.replayed,
-            may_change_state=self._steps.may_change_state,
+            may_change_state=self._log.version >= Since.STEP_CHANGES,
         )
 
     @calls.unary
     async def EndStep(self, request: step_pb2.EndStepRequest, context: Context) -> step_pb2.EndStepResponse:
-        write, end = _write(request, context), _end(request)
-        done = await self._steps.end(
-            write,
-            request.name,
-            request.attempt,
-            end,
-            cause=request.cause,
+        name, attempt, cause, observed = request.name, request.attempt, request.cause, _observed(request)
+        match request.WhichOneof("end"):
+            case "result":
+                mutation = completed_mutation(name, attempt, request.result, cause, observed)
+            case "error":
+                failure = Failure(request.error.type, request.error.message)
+                mutation = failed_mutation(name, attempt, failure, cause, observed)
+            case _:
+                raise Invalid("a step must end with either a result or an error", metadata={"field": "end"})
+        command = EndStep(
+            time_unix_ms=self._log.unix_ms(),
+            target=messages.target(request.agent),
+            name=name,
+            attempt=attempt,
+            has_failed=request.HasField("error"),
+            mutation=mutation,
             epoch=request.epoch,
-            observed=observed_in(request),
+            actor=calls.actor(context, request.actor),
         )
-        step = self._step(write.target, done.record, None)
+        done = await self._log.submit(command, calls.timeout_s(context), StepResult, key=request.idempotency_key)
+        step = self._step(command.target, done.record, None)
         return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
 
     @calls.unary
     async def CompleteStep(self, request: step_pb2.CompleteStepRequest, context: Context) -> step_pb2.EndStepResponse:
-        write = _write(request, context)
-        if request.HasField("expected_seq"):
-            write = write._replace(expected_seq=request.expected_seq)
-        done = await self._steps.complete(
-            write,
+        """End the current attempt at a step with its result, and change the state in the same entry."""
+        if request.operations and request.refused_change:
+            raise Invalid("a change is either made or refused", metadata={"field": "refused_change"})
+        timeout_s = calls.timeout_s(context)
+        if not await self._log.has_version(Since.STEP_CHANGES, timeout_s):
+            raise Unavailable(
+                "a step can change the state only once all nodes are upgraded to this version", reason=Reason.BEHIND
+            )
+        await catch_up_for_adds(self._log, request.operations, timeout_s)
+        check_adds(self._log.version, request.operations)
+        mutation = completed_mutation(
             request.name,
             request.attempt,
-            Completion(request.result, request.operations, request.schema_version, request.refused_change),
-            cause=request.cause,
-            epoch=request.epoch,
-            observed=observed_in(request),
+            request.result,
+            request.cause,
+            _observed(request),
+            operations=request.operations,
+            schema_version=request.schema_version,
+            refused_change=request.refused_change,
         )
-        step = self._step(write.target, done.record, None)
+        command = EndStep(
+            time_unix_ms=self._log.unix_ms(),
+            target=messages.target(request.agent),
+            name=request.name,
+            attempt=request.attempt,
+            has_failed=False,
+            mutation=mutation,
+            epoch=request.epoch,
+            actor=calls.actor(context, request.actor),
+            expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
+            is_change_refused=bool(request.refused_change),
+        )
+        if request.operations:
+            done = await self._checks.end_step(command, request.idempotency_key, timeout_s)
+        else:
+            done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
+        step = self._step(command.target, done.record, None)
         return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
 
     @calls.unary
     async def GetStep(self, request: step_pb2.GetStepRequest, context: Context) -> step_pb2.GetStepResponse:
-        named = messages.target(request.agent)
-        found = await self._steps.step(named, request.name, read_options(request.options, context))
-        return step_pb2.GetStepResponse(header=self._headers.make(), step=self._step(named, found.record, found.end))
+        target = messages.target(request.agent)
+        check_target(target)
+        check_name("name", request.name)
+        await self._log.ready(read_options(request.options, context))
+        found = self._log.read_or_stop(lambda: self._reads.steps.step(target, request.name))
+        return step_pb2.GetStepResponse(header=self._headers.make(), step=self._step(target, found.record, found.end))
 
     @calls.unary
     async def ListSteps(self, request: step_pb2.ListStepsRequest, context: Context) -> step_pb2.ListStepsResponse:
-        named, how = messages.target(request.agent), read_options(request.options, context)
+        target, after, steps = messages.target(request.agent), request.after, self._reads.steps
+        check_target(target)
+        if after:
+            check_name("after", after)
+        await self._log.ready(read_options(request.options, context))
+        items = page_items("limit", request.limit)
         if request.results_only:
-            results = await self._steps.results(named, request.after, request.limit, how)
+            results = self._log.read_or_stop(lambda: steps.results(target, after, items))
             if request.as_lists:
                 return step_pb2.ListStepsResponse(
                     header=self._headers.make(),
@@ -108,66 +193,40 @@ class StepServicer(calls.Servicer, step_pb2_grpc.StepServiceServicer):
                 )
             listed, more = [_completed(*each) for each in results.items], results.more
         else:
-            page = await self._steps.steps(named, request.after, request.limit, how, with_ends=request.with_results)
-            listed, more = [self._step(named, record, end) for record, end in page.items], page.more
+            page = self._log.read_or_stop(lambda: steps.steps(target, after, items, with_ends=request.with_results))
+            listed, more = [self._step(target, record, end) for record, end in page.items], page.more
         return step_pb2.ListStepsResponse(header=self._headers.make(), steps=listed, more=more)
 
     @calls.unary
     async def BeginTurn(self, request: step_pb2.BeginTurnRequest, context: Context) -> step_pb2.TurnResponse:
-        write = _write(request, context)
-        return self._turned(
-            await self._steps.begin_turn(
-                write,
-                abandons=request.abandons,
-                note=request.note,
-                cause=request.cause,
-                epoch=request.epoch,
-                observed=observed_in(request),
-            )
-        )
+        target, actor = messages.target(request.agent), calls.actor(context, request.actor)
+        mutation = turn_begun_mutation(request.abandons, request.note, request.cause, _observed(request))
+        command = BeginTurn(self._log.unix_ms(), target, request.abandons, mutation, epoch=request.epoch, actor=actor)
+        done = await self._log.submit(command, calls.timeout_s(context), TurnResult, key=request.idempotency_key)
+        return _turn_response(done, header=self._headers.make())
 
     @calls.unary
     async def EndTurn(self, request: step_pb2.EndTurnRequest, context: Context) -> step_pb2.TurnResponse:
-        write = _write(request, context)
-        return self._turned(
-            await self._steps.end_turn(
-                write,
-                request.turn,
-                note=request.note,
-                cause=request.cause,
-                epoch=request.epoch,
-                observed=observed_in(request),
-            )
-        )
+        target, actor = messages.target(request.agent), calls.actor(context, request.actor)
+        mutation = turn_ended_mutation(request.turn, request.note, request.cause, _observed(request))
+        command = EndTurn(self._log.unix_ms(), target, request.turn, mutation, epoch=request.epoch, actor=actor)
+        done = await self._log.submit(command, calls.timeout_s(context), TurnResult, key=request.idempotency_key)
+        return _turn_response(done, header=self._headers.make())
 
     def _step(self, target: Target, record: StepRecord, end: MutationEvent | None) -> step_pb2.StepInfo:
-        return _step(self._steps.effect_key(target, record), record, end)
-
-    def _turned(self, done: TurnResult) -> step_pb2.TurnResponse:
-        return _turn_response(done, header=self._headers.make())
+        info = _info(record, effect_key=effect_key(self._replica.effects_id, target, record))
+        if end is not None and record.status.is_completed:
+            info.result, info.refused_change = result_of(end.raw, record), refused_change_of(end.raw, record)
+        elif end is not None:
+            info.error.type, info.error.message = failure_of(end.raw, record)
+        return info
 
 
 _turn_response: Final = messages.fields(TurnResult, step_pb2.TurnResponse, given=("header",))
 
 
-def _write(request: WriteRequest, context: Context) -> WriteOptions:
-    return WriteOptions(
-        target=messages.target(request.agent),
-        key=request.idempotency_key,
-        expected_seq=None,
-        actor=calls.actor(context, request.actor),
-        timeout_s=calls.timeout_s(context),
-    )
-
-
-def _end(request: step_pb2.EndStepRequest) -> bytes | Failure:
-    match request.WhichOneof("end"):
-        case "result":
-            return request.result
-        case "error":
-            return Failure(request.error.type, request.error.message)
-        case _:
-            raise Invalid("a step must end with either a result or an error", metadata={"field": "end"})
+def _observed(request: WriteRequest) -> common_pb2.Observed | None:
+    return request.observed if request.HasField("observed") else None
 
 
 def _completed(name: str, attempt: int, result: bytes) -> step_pb2.StepInfo:
@@ -182,12 +241,3 @@ _info: Final = messages.fields(
     status=lambda status: int(StepStatus.COMPLETED if status.is_completed else status),
     omit=("effect_origin", "begun_position", "ended_position", "result", "error", "refused_change"),
 )
-
-
-def _step(effect_key: str, record: StepRecord, end: MutationEvent | None) -> step_pb2.StepInfo:
-    info = _info(record, effect_key=effect_key)
-    if end is not None and record.status.is_completed:
-        info.result, info.refused_change = result_of(end.raw, record), refused_change_of(end.raw, record)
-    elif end is not None:
-        info.error.type, info.error.message = failure_of(end.raw, record)
-    return info

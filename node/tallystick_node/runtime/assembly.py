@@ -66,7 +66,6 @@ from tallystick_node.services.causality import CausalityService
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.erasures import ErasureService
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
-from tallystick_node.services.logs import LogService
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.payloads import PayloadService
 from tallystick_node.services.read_gate import ReadGate
@@ -82,8 +81,6 @@ from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.services.schemas import SchemaService
-from tallystick_node.services.steps import StepService
-from tallystick_node.services.teams import TeamService
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
@@ -302,20 +299,11 @@ class NodeParts:
         headers = Headers(self._config.node_id, self.status, self._log)
         validators = Validators()
         checks = SchemaChecks(self._log, self.database.reads.registry, validators)
-        store = LogService(
-            self._log,
-            self.database.reads,
-            self.feed,
-            checks,
-            self.time.unix_ms,
-            new_key=lambda: self._host.random_bytes(16).hex(),
-            version=lambda: self.replica.version,
-        )
         log, reads = self._log, self.database.reads
         causality = CausalityService(self._log, self.database.reads.causality, self.feed, self.contexts.observed)
         self.maintenance = MaintenanceServicer(self.status.report, headers, self._log)
         servicers = [
-            StateServicer(store, reads, self._retention, headers),
+            StateServicer(log, reads, headers, self.feed, checks, self._host),
             ClusterServicer(self.status.report, headers),
             MemberServicer(
                 self.runner,
@@ -334,15 +322,9 @@ class NodeParts:
                 headers,
             ),
             LeaseServicer(log, reads, headers),
-            StepServicer(
-                StepService(self._log, self.database.reads.steps, checks, self.time.unix_ms, self.replica),
-                headers,
-            ),
+            StepServicer(log, reads, headers, checks, self.replica),
             BranchServicer(log, reads, headers),
-            TeamServicer(
-                TeamService(self._log, self.database.reads, checks, self.time.unix_ms, lambda: self.replica.version),
-                headers,
-            ),
+            TeamServicer(log, reads, headers, checks),
             PayloadServicer(PayloadService(self._log, self.database.reads.payloads, self.time.unix_ms), headers),
             CausalityServicer(causality, headers),
             RetentionServicer(

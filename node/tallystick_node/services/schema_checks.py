@@ -19,32 +19,32 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
+from functools import partial
+from itertools import groupby, takewhile
 from typing import Final, NamedTuple
 
-from tallystick.errors import Denied, Invalid, Overloaded, Reason, Refused, Unavailable, Undecided
+from tallystick.errors import Invalid, Overloaded, Reason, Refused
 from tallystick.v1 import state_pb2
-from tallystick_node.access.active_rules import RevokedInGroupError
 from tallystick_node.core import schemas
-from tallystick_node.core.agent_deletions import DeleteAgents
+from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import JsonValue, load_json
-from tallystick_node.core.logs import Append, apply_mutations, chain_mutations, next_log_record
+from tallystick_node.core.logs import Append, AppendResult, apply_mutations, chain_mutations, next_log_record
 from tallystick_node.core.schemas import StateSchema, Subject, SubjectKind
-from tallystick_node.core.state_machine import Outcome
-from tallystick_node.core.steps import EndStep
-from tallystick_node.core.transactions import Part, Transact
+from tallystick_node.core.state_machine import Command
+from tallystick_node.core.steps import EndStep, StepResult
+from tallystick_node.core.transactions import Part, Transact, TransactionResult
 from tallystick_node.core.types import STATE_KIND, LogRecord, Refusal, Target
-from tallystick_node.encoding.commands import batch_commands, encode_command, encode_request
+from tallystick_node.encoding.commands import batch_commands, encode_request
 from tallystick_node.schemas.validators import Validators
-from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
+from tallystick_node.services.replicated_log import OutcomeT, ReplicatedLog, result_or_refusal, undecided_once_any
 from tallystick_node.storage.state.schemas import SchemaQueries
 
 ATTEMPTS: Final = 16
 """Attempts at a command while other writes change the log or the schemas."""
 
 
-class Asked(NamedTuple):
+class RequestedAppend(NamedTuple):
     """An append with its mutations as the client sent them and its idempotency key."""
 
     command: Append
@@ -80,76 +80,71 @@ class SchemaChecks:
         self._log = log
         self._reads = reads
         self._validators = validators
-        self._turns: dict[Target, tuple[asyncio.Lock, int]] = {}
+        self._locks: dict[Target, tuple[asyncio.Lock, int]] = {}
 
-    async def decide(self, asked: Sequence[Asked], timeout_s: float) -> list[Outcome | Refused]:
-        """Validate and propose appends; return an outcome or refusal for each, in order.
+    async def append(
+        self, appends: Sequence[RequestedAppend], deadline: float, decided: Sequence[AppendResult | Refused] = ()
+    ) -> list[AppendResult | Refused]:
+        """Validate and commit appends; return a result or refusal for each, in order.
+
+        Args:
+            deadline: from `deadline_in`.
+            decided: the results of the first appends, if these were committed already.
 
         Raises:
             Unavailable: nothing was written.
             Undecided: some appends may have been committed; retry with the same keys.
         """
-        deadline = _now() + timeout_s
-        done: list[Outcome | Refused] = []
-        try:
-            for (_, target), run in groupby(asked, self._runs_together):
-                async with self._turn([target] if target is not None else [], deadline):
-                    await self._decide_run(list(run), done, deadline)
-        except (Unavailable, Denied) as error:
-            if done:
-                raise Undecided(
-                    f"{len(done)} of {len(asked)} mutations were committed, then: {error.message}"
-                ) from error
-            raise
-        except RevokedInGroupError as revoked:
-            revoked.is_partly_committed = bool(done)
-            raise
+        done = list(decided)
+        with undecided_once_any(done, len(appends)):
+            for (_, target), run in groupby(appends[len(decided) :], self._runs_together):
+                async with self._locked([target] if target is not None else [], deadline):
+                    await self._append_run(list(run), done, deadline)
         return done
 
     async def transact(
         self, command: Transact, messages: Sequence[Sequence[state_pb2.Mutation]], timeout_s: float
-    ) -> Outcome:
-        """Validate and propose a transaction; return its outcome.
+    ) -> TransactionResult:
+        """Validate and submit a transaction.
 
         Args:
             messages: mutations of each part as the client sent them.
 
-        Raises as `decide`, and:
-
-        Raises:
-            Refused: a part is invalid; the metadata name it.
+        Raises as `ReplicatedLog.submit`. If a part is invalid, the metadata name it.
         """
-        return await self._decide_checked(
-            [part.target for part in command.parts],
-            lambda: encode_command(self._checked_transaction(command, messages, command)),
-            timeout_s,
-        )
+        check = partial(self._checked_transaction, command, messages, command)
+        return await self._submit([part.target for part in command.parts], check, timeout_s, TransactionResult)
 
     async def transact_and_delete(
         self, command: DeleteAgents, messages: Sequence[Sequence[state_pb2.Mutation]], timeout_s: float
-    ) -> Outcome:
-        """Validate the transaction of a deletion, propose both, and return the outcome. Raises as `transact`."""
+    ) -> AgentsDeleteResult:
+        """Validate the transaction of a deletion, and submit both. Raises as `transact`."""
         transaction = command.transaction
         if transaction is None:
-            return await self._decide_checked([], lambda: encode_command(command), timeout_s)
+            return await self._submit([], lambda: command, timeout_s, AgentsDeleteResult)
 
-        def check() -> bytes:
-            checked = self._checked_transaction(transaction, messages, command)
-            return encode_command(replace(command, transaction=checked))
+        def check() -> DeleteAgents:
+            return replace(command, transaction=self._checked_transaction(transaction, messages, command))
 
-        return await self._decide_checked([part.target for part in transaction.parts], check, timeout_s)
+        return await self._submit([part.target for part in transaction.parts], check, timeout_s, AgentsDeleteResult)
 
-    async def end_step(self, command: EndStep, key: str, timeout_s: float) -> Outcome:
-        """Validate and propose the end of a step that changes the state; return its outcome. Raises as `transact`."""
-        return await self._decide_checked(
-            [command.target], lambda: encode_request(self._checked_step(command, key), key), timeout_s
-        )
+    async def end_step(self, command: EndStep, key: str, timeout_s: float) -> StepResult:
+        """Validate and submit the end of a step that changes the state. Raises as `transact`."""
+        check = partial(self._checked_step, command, key)
+        return await self._submit([command.target], check, timeout_s, StepResult, key)
 
-    async def _decide_checked(self, targets: Iterable[Target], check: Callable[[], bytes], timeout_s: float) -> Outcome:
-        """Propose one command that changes these logs. `check` validates it on the present states, and encodes it."""
-        deadline = _now() + timeout_s
+    async def _submit(
+        self,
+        targets: Iterable[Target],
+        check: Callable[[], Command],
+        timeout_s: float,
+        expected: type[OutcomeT],
+        key: str = "",
+    ) -> OutcomeT:
+        """Submit one command that changes these logs. `check` validates it on the present states, and returns it."""
+        deadline = deadline_in(timeout_s)
         governed = sorted(target for target in targets if self._reads.schema_for_agent(target) is not None)
-        async with self._turn(governed, deadline):
+        async with self._locked(governed, deadline):
             is_current = False
             for _ in range(ATTEMPTS):
                 try:
@@ -157,22 +152,27 @@ class SchemaChecks:
                 except SchemaViolation as found:
                     if is_current:
                         raise found.refused from None
-                    is_current = await self._catch_up(deadline)
+                    await self._log.catch_up(remaining_s(deadline))
+                    is_current = True
                     continue
-                (outcome,) = await self._log.propose(checked, _remaining_s(deadline))
-                if not _is_unchecked(outcome):
-                    return outcome
+                try:
+                    return await self._log.submit(checked, remaining_s(deadline), expected, key=key)
+                except Refused as error:
+                    if not is_unchecked(error):
+                        raise
         raise _too_busy()
 
-    async def _decide_run(self, run: Sequence[Asked], done: list[Outcome | Refused], deadline: float) -> None:
-        """Validate and propose appends, and add an outcome or refusal of each to `done`."""
+    async def _append_run(
+        self, run: Sequence[RequestedAppend], done: list[AppendResult | Refused], deadline: float
+    ) -> None:
+        """Validate and propose appends, and add the result or refusal of each to `done`."""
         is_current, attempts, first = False, 0, len(done)
         while len(done) < first + len(run):
             before = len(done)
             encoded, not_valid = self._checked_run(run[before - first :])
             for command in batch_commands(encoded):
-                outcomes = await self._log.propose(command, _remaining_s(deadline))
-                decided = [*_split_at_unchecked(outcomes)]
+                outcomes = await self._log.propose(command, remaining_s(deadline))
+                decided = [result_or_refusal(each, AppendResult) for each in before_unchecked(outcomes)]
                 done += decided
                 if len(decided) < len(outcomes):
                     break
@@ -183,9 +183,10 @@ class SchemaChecks:
             elif is_current or not isinstance(not_valid, SchemaViolation):
                 done.append(not_valid.refused if isinstance(not_valid, SchemaViolation) else not_valid)
             else:
-                is_current = await self._catch_up(deadline)
+                await self._log.catch_up(remaining_s(deadline))
+                is_current = True
 
-    def _runs_together(self, asked: Asked) -> tuple[str, Target | None]:
+    def _runs_together(self, asked: RequestedAppend) -> tuple[str, Target | None]:
         """Return the key by which appends are grouped into one proposal.
 
         If an append is refused as unchecked, so are the later ones of its group, which keeps them in order.
@@ -193,7 +194,7 @@ class SchemaChecks:
         target = asked.command.target
         return target.namespace, target if self._reads.schema_for_agent(target) is not None else None
 
-    def _checked_run(self, run: Sequence[Asked]) -> tuple[list[bytes], SchemaViolation | Refused | None]:
+    def _checked_run(self, run: Sequence[RequestedAppend]) -> tuple[list[bytes], SchemaViolation | Refused | None]:
         """Return the encoded appends up to the first invalid one, and the error of that one."""
         encoded: list[bytes] = []
         with self._expected_state(run[0].command.target) as state:
@@ -219,7 +220,7 @@ class SchemaChecks:
             append = Append(command.time_unix_ms, part.target, part.mutations, None, part.expected_seq)
             try:
                 with self._expected_state(part.target) as state:
-                    head = self._validate(Asked(append, handed_in, ""), state).head
+                    head = self._validate(RequestedAppend(append, handed_in, ""), state).head
             except SchemaViolation as found:
                 found.refused.metadata.update(part=str(at), agent=part.target.agent, branch=part.target.branch)
                 raise
@@ -229,10 +230,10 @@ class SchemaChecks:
     def _checked_step(self, command: EndStep, key: str) -> EndStep:
         append = Append(command.time_unix_ms, command.target, (command.mutation,), None, command.expected_seq)
         with self._expected_state(command.target) as state:
-            checked = self._validate(Asked(append, (), key), state)
+            checked = self._validate(RequestedAppend(append, (), key), state)
         return replace(command, schemas=checked.schemas, head=checked.head)
 
-    def _validate(self, asked: Asked, state: _State | None) -> Append:
+    def _validate(self, asked: RequestedAppend, state: _State | None) -> Append:
         """Return the command with what it was validated against, and apply its mutations to `state`.
 
         Raises:
@@ -331,7 +332,7 @@ class SchemaChecks:
             found.document.rollback()
 
     @contextlib.asynccontextmanager
-    async def _turn(self, targets: Sequence[Target], deadline: float) -> AsyncIterator[None]:
+    async def _locked(self, targets: Sequence[Target], deadline: float) -> AsyncIterator[None]:
         """Hold the locks of these logs. Callers pass them in sorted order, which prevents deadlocks.
 
         Raises:
@@ -339,13 +340,13 @@ class SchemaChecks:
         """
         async with contextlib.AsyncExitStack() as stack:
             for target in targets:
-                await stack.enter_async_context(self._turn_at(target, deadline))
+                await stack.enter_async_context(self._lock(target, deadline))
             yield
 
     @contextlib.asynccontextmanager
-    async def _turn_at(self, target: Target, deadline: float) -> AsyncIterator[None]:
-        lock, waiting = self._turns.get(target, (asyncio.Lock(), 0))
-        self._turns[target] = (lock, waiting + 1)
+    async def _lock(self, target: Target, deadline: float) -> AsyncIterator[None]:
+        lock, waiting = self._locks.get(target, (asyncio.Lock(), 0))
+        self._locks[target] = (lock, waiting + 1)
         try:
             try:
                 async with asyncio.timeout_at(deadline):
@@ -357,13 +358,9 @@ class SchemaChecks:
             finally:
                 lock.release()
         finally:
-            lock, waiting = self._turns.pop(target)
+            lock, waiting = self._locks.pop(target)
             if waiting > 1:
-                self._turns[target] = (lock, waiting - 1)
-
-    async def _catch_up(self, deadline: float) -> bool:
-        await self._log.ready(ReadOptions(Consistency.LINEARIZABLE, 0, _remaining_s(deadline)))
-        return True
+                self._locks[target] = (lock, waiting - 1)
 
 
 def _version_hint(subject: Subject, version: int, newest: int) -> str:
@@ -376,28 +373,28 @@ def _version_hint(subject: Subject, version: int, newest: int) -> str:
     )
 
 
-def _split_at_unchecked(outcomes: Iterable[Outcome]) -> Iterator[Outcome]:
-    for outcome in outcomes:
-        if _is_unchecked(outcome):
-            return
-        yield outcome
+def is_unchecked(outcome: object) -> bool:
+    """Return whether `core` refused a command because a schema or the log had changed since it was validated."""
+    return isinstance(outcome, (Refusal, Refused)) and schemas.UNCHECKED in outcome.metadata
 
 
-def _is_unchecked(outcome: Outcome) -> bool:
-    return isinstance(outcome, Refusal) and schemas.UNCHECKED in outcome.metadata
+def before_unchecked(outcomes: Iterable[OutcomeT]) -> list[OutcomeT]:
+    """Return the outcomes up to the first unchecked one. That command and all later ones must be proposed again."""
+    return list(takewhile(lambda outcome: not is_unchecked(outcome), outcomes))
 
 
-def _now() -> float:
-    return asyncio.get_running_loop().time()
+def deadline_in(timeout_s: float) -> float:
+    """Return the time of the event loop at which a timeout ends."""
+    return asyncio.get_running_loop().time() + timeout_s
 
 
-def _remaining_s(deadline: float) -> float:
+def remaining_s(deadline: float) -> float:
     """Return the remaining time of a call in seconds.
 
     Raises:
         Overloaded: no time is left.
     """
-    left = deadline - _now()
+    left = deadline - asyncio.get_running_loop().time()
     if left <= 0:
         raise _too_busy()
     return left

@@ -8,7 +8,7 @@ import pytest
 
 from tallystick import Agent
 from tallystick.testing import SimCluster
-from tallystick_node.services import steps
+from tallystick_node.api import steps
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.nodes.test_backups import saved
 

@@ -27,7 +27,7 @@ from tallystick import (
 from tallystick.schemas import Known
 from tallystick.steps import change as step_change
 from tallystick.testing import SimCluster
-from tallystick_node.services.steps import StepService
+from tallystick_node.api.steps import StepService
 from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.schemas import BY_NUMBER, PLANS, begin
 

@@ -16,12 +16,11 @@ from tallystick_node.core.logs import Append, AppendResult
 from tallystick_node.core.schemas import RegisterSchema, Subject, SubjectKind
 from tallystick_node.core.state_machine import Command, Outcome
 from tallystick_node.core.transactions import Part, Transact, TransactionResult
-from tallystick_node.core.types import Refusal
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
-from tallystick_node.services.schema_checks import ATTEMPTS, Asked, SchemaChecks
+from tallystick_node.services.schema_checks import ATTEMPTS, RequestedAppend, SchemaChecks, deadline_in
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import Head
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
@@ -80,9 +79,9 @@ class Place:
         head = found.log.hash if found is not None else b""
         return Append(START_MS, target(), asked.mutations, schemas=registry.position("demo"), head=head)
 
-    async def decide(self, *asked: Asked) -> list[object]:
+    async def decide(self, *asked: RequestedAppend) -> list[object]:
         """Seq of each, or the reason why not."""
-        decided = await self.checks.decide(asked, 5.0)
+        decided = await self.checks.append(asked, deadline_in(5.0))
         return [each.last_seq if isinstance(each, AppendResult) else _reason(each) for each in decided]
 
     @property
@@ -91,21 +90,21 @@ class Place:
 
 
 def _reason(outcome: object) -> Reason:
-    assert isinstance(outcome, Refusal | Refused)
+    assert isinstance(outcome, Refused)
     return outcome.reason
 
 
-def incremented(amount: int, key: str = "", agent: str = "a") -> Asked:
+def incremented(amount: int, key: str = "", agent: str = "a") -> RequestedAppend:
     operation = state_pb2.Operation(kind=state_pb2.OPERATION_KIND_INCREMENT, path="/n", value=b"%d" % amount)
     return asked_of(state_pb2.Mutation(operations=[operation]), key, agent)
 
 
-def seen(payload: bytes) -> Asked:
+def seen(payload: bytes) -> RequestedAppend:
     return asked_of(state_pb2.Mutation(kind="seen", payload=payload))
 
 
-def asked_of(message: state_pb2.Mutation, key: str = "", agent: str = "a") -> Asked:
-    return Asked(Append(START_MS, target(agent), admit_mutations([message])), [message], key)
+def asked_of(message: state_pb2.Mutation, key: str = "", agent: str = "a") -> RequestedAppend:
+    return RequestedAppend(Append(START_MS, target(agent), admit_mutations([message])), [message], key)
 
 
 @pytest.fixture
@@ -205,10 +204,10 @@ async def test_who_waits_for_another_s_turn_does_so_until_its_deadline(place: Pl
     first = asyncio.create_task(place.decide(incremented(1)))
     await place.access.is_asked.wait()
     with pytest.raises(Overloaded):
-        await place.checks.decide([incremented(1)], 0.01)
+        await place.checks.append([incremented(1)], deadline_in(0.01))
     place.access.is_open.set()
     assert await first == [1]
-    assert place.checks._turns == {}
+    assert place.checks._locks == {}
 
 
 async def test_a_node_that_is_behind_catches_up_before_it_refuses(place: Place) -> None:
