@@ -70,18 +70,8 @@ NARROWED: Final = frozenset({("MapView", "update")})
 """Methods that take less than those of the collection do."""
 LOOSE: Final = {("ListView", "__setitem__"): "index, assignment"}
 """Overloaded methods whose pairs of types their own signature cannot say."""
-BASES: Final = (
-    ("agents/log_reader", "LogReader"),
-    ("agents/log_writer", "LogWriter"),
-    ("agents/state_writer", "StateWriter"),
-    ("agents/history_remover", "HistoryRemover"),
-    ("contexts/views/root", "View"),
-    ("contexts/client_methods", "ContextMethods"),
-    ("_event_methods", "EventMethods"),
-    ("_overview_methods", "OverviewMethods"),
-    ("_question_methods", "QuestionMethods"),
-)
-"""What is inherited from them is handed on too; each comes after its own base."""
+BASES: Final = (("contexts/views/root", "View"),)
+"""Base classes, whose public methods the twins of their subclasses have too."""
 COLLECTIONS: Final = frozenset({"Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
 """Bases that twins have too."""
 SKIPPED: Final = frozenset(

@@ -111,7 +111,7 @@ if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
     from tallystick.agents.append_stream import AppendStream, PendingAppend
     from tallystick.agents.supervisor import Supervisor, supervise
-    from tallystick.agents.timeline_values import (
+    from tallystick.agents.timeline import (
         Timeline,
         TimelineCheckpoint,
         TimelineFork,
@@ -178,7 +178,7 @@ _NAMES: Final = {
     "_model.names": ("quote", "unquote"),
     "_model.listings": ("AgentInfo", "BranchInfo", "ContextInfo", "LeaseChange", "LeaseInfo", "NamedState"),
     "_model.overview": ("Activity", "AgentSummary", "Overview", "StopReason"),
-    "agents.timeline_values": (
+    "agents.timeline": (
         "Timeline",
         "TimelineCheckpoint",
         "TimelineFork",

@@ -3,52 +3,66 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Literal, Self
+from typing import TYPE_CHECKING, Final, Literal, Self
 
-from tallystick import _connect_options as options
 from tallystick._agent_list import list_agents, list_leases, list_namespaces
-from tallystick._event_methods import EventMethods
+from tallystick._extras import install_advice
 from tallystick._folder.files import folder_from
 from tallystick._members import Members
-from tallystick._model.events import ForkedEvent
-from tallystick._model.json import check_text
-from tallystick._model.listings import AgentInfo, LeaseInfo, NamedState
+from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
+from tallystick._model.events import Event, ForkedEvent
+from tallystick._model.json import JSONLike, check_text
+from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
+from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
-from tallystick._overview_methods import OverviewMethods
-from tallystick._question_methods import QuestionMethods
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS
+from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, parse_address
+from tallystick._rpc.endpoints import Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
-from tallystick._rpc.tls import TLS
+from tallystick._rpc.repeating import if_undecided
+from tallystick._rpc.tls import TLS, Certificates
+from tallystick._rpc.token import Token, TokenLike
 from tallystick._shield import shield
-from tallystick._store_keys import store_keys_of
+from tallystick._store_keys import StoreKeys, store_keys_of
+from tallystick._watch import watch
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
-from tallystick.agents.parts import Parts
-from tallystick.agents.state_list import list_states
+from tallystick.agents.overview import read_overview
+from tallystick.agents.reads import Parts, list_states
 from tallystick.branches import fork_team
-from tallystick.contexts.client_methods import ContextMethods
+from tallystick.causality.queries import changed, compare, watch_changed
+from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
+from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
+from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
+from tallystick.runs.question import Question
 from tallystick.runs.questions import Questions
 from tallystick.schemas.known_schemas import KnownSchemas, SchemaKnowledge
 from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import SchemaVersionCache
 from tallystick.secrets.client_secrets import Secrets
+from tallystick.secrets.guard import Guard
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import TeamTransaction
-from tallystick.v1 import branch_pb2
+from tallystick.v1 import branch_pb2, context_pb2, state_pb2
+
+if TYPE_CHECKING:
+    from tallystick._model.cursor import Cursor
+    from tallystick.contexts.context import Context
+    from tallystick.contexts.stored_context import StoredContext
+
 
 DEFAULT_NAMESPACE: Final = "default"
 DEFAULT_TIMEOUT_S: Final = 10.0
@@ -111,7 +125,7 @@ def connect(
         namespace = namespace or os.environ.get("TALLYSTICK_NAMESPACE")
     folder = folder_from(endpoints)
     return Client(
-        options.addresses_of(endpoints) if folder is None else [str(folder)],
+        _addresses_of(endpoints) if folder is None else [str(folder)],
         namespace=DEFAULT_NAMESPACE if namespace is None else namespace,
         tls=tls,
         token=token,
@@ -131,7 +145,7 @@ def connect(
     )
 
 
-class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
+class Client:
     """Client of one namespace of a cluster. Created by `connect`; use it with `async with`, or call `close`."""
 
     def __init__(
@@ -157,17 +171,17 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
         redact: bool = False,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
-        bearer = options.token_of(token, tls, folder)
-        keys, entries = store_keys_of(store_key, store_old_key), options.secret_entries(secrets)
+        bearer = _token_of(token, tls, folder)
+        keys, entries = store_keys_of(store_key, store_old_key), _secret_entries(secrets)
         machine = outside or SystemEnvironment()
-        pool = options.endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned, keys=keys)
+        pool = _endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned, keys=keys)
         versions = SchemaVersionCache(KnownSchemas(schemas))
-        calls = options.traced_calls() if tracing else Calls
-        observing = options.trackers(observe)
+        calls = _traced_calls() if tracing else Calls
+        observing = _trackers(observe)
         self._calls = calls(
             pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=observing, token=bearer
         )
-        self._calls.store_keys, self._calls.guard = keys, options.guard_of(entries, self._calls, redact=redact)
+        self._calls.store_keys, self._calls.guard = keys, _guard_of(entries, self._calls, redact=redact)
         self._secrets = Secrets(self._calls, entries)
         self._calls.renewals = Renewals(self._calls)
         if folder is not None:
@@ -254,6 +268,8 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
     def secrets(self) -> Secrets:
         """References to secrets: resolve them from the sources that `connect` was given."""
         return self._secrets
+
+    # Agents and teams
 
     def agent(self, name: str, *, branch: str = MAIN) -> Agent:
         """Return the agent of this name on a branch. It need not exist; nothing is sent."""
@@ -383,7 +399,7 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
         Args:
             path, paths, last: the parts of each state, as in `Agent.read`. Agents that have none of them are left out.
         """
-        read = PagedRead(self._calls, consistency or self._consistency, timeout_s)
+        read = self._paged(consistency, timeout_s)
         return list_states(read, self._namespace, prefix, after, Parts(path, paths, last), limit)
 
     def namespaces(
@@ -396,7 +412,340 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
         self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
     ) -> AsyncGenerator[LeaseInfo, None]:
         """Yield the leases of agents with this name prefix, ended ones included. `timeout_s` limits each page."""
-        return list_leases(PagedRead(self._calls, consistency or self._consistency, timeout_s), self._namespace, prefix)
+        return list_leases(self._paged(consistency, timeout_s), self._namespace, prefix)
+
+    async def overview(
+        self,
+        *,
+        state: Activity | str | None = None,
+        prefix: str = "",
+        after: str = "",
+        limit: int = 100,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Overview:
+        """Count the agents that are working, waiting for a person, idle and stopped, and return a page of them.
+
+        Agents that hold a lease or have a question are included even before their first write. A node looks at all
+        agents for the first call, and later only at those that have changed, so polling is cheap.
+
+        Example:
+            overview = await client.overview(state="waiting")
+            print(overview.counts[Activity.WORKING], "work; waiting:", [agent.name for agent in overview.agents])
+
+        Args:
+            state: list only agents with this `Activity`. All are counted.
+            prefix: count and list only names with this prefix.
+            after: list only names that sort after this one: `next_after` of the previous page.
+            limit: maximum number of agents in the page, up to 1000.
+
+        Raises:
+            Invalid: an argument is not valid.
+            Unavailable: `BEHIND`, the node has an older version.
+        """
+        return await read_overview(self._paged(consistency, timeout_s), self._namespace, state, prefix, after, limit)
+
+    # Events and causality
+
+    def watch(
+        self,
+        *,
+        agent: str | None = None,
+        prefix: str | None = None,
+        after: Revision | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Event, None]:
+        """Yield committed events, each once and in order. If a node fails, the watch resumes at another one.
+
+        It also leaves a node that is cut off from the leader, within 8 seconds, if it can reach one that is not.
+
+        Events of an agent come from all of its branches; each event names its branch. Under access rules, those of
+        agents and contexts that this client may not read are left out.
+
+        Args:
+            agent: only this agent. Not together with `prefix`.
+            prefix: only agents with this name prefix. Without `agent` and `prefix`: all agents and contexts of the
+                namespace.
+            after: events after this revision; None: events from the first step of the iteration on.
+            timeout_s: how long to retry without reaching any node; None: without limit.
+
+        Raises:
+            Compacted: the events after the revision are no longer kept, or the cluster was restored or created again
+                since: rehydrate, then watch from there.
+        """
+        check_text(agent=agent, prefix=prefix)
+        if agent is not None and prefix is not None:
+            raise Invalid("give either an agent or a prefix", metadata={"field": "filter"})
+        request = state_pb2.WatchRequest(namespace=self._namespace)
+        if agent is not None:
+            request.agent = agent
+        elif prefix:
+            request.agent_prefix = prefix
+        return watch(self._calls, request, after, timeout_s)
+
+    @property
+    def observed(self) -> Observed:
+        """The logs and contexts that this client has read, by reads, watches and open contexts."""
+        return self._calls.observing.all()
+
+    def observe(self, observed: Observed) -> None:
+        """Record reads made elsewhere, for example those that another program sent with `Observed.to_json`.
+
+        Example:
+            client.observe(Observed.from_json(message["observed"]))
+        """
+        self._calls.observing.add(observed)
+
+    async def compare(
+        self,
+        a: LogPoint | str,
+        b: LogPoint | str,
+        *,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Comparison:
+        """Return whether mutation `a` happened before `b`, after it, or concurrently, and the evidence.
+
+        A mutation happens after all earlier ones of its log, and after everything that its writer had read, as far as
+        clients recorded their reads.
+
+        Example:
+            if (await client.compare("planner@12", "worker@7")).relation is CausalRelation.CONCURRENT: ...
+
+        Args:
+            a: a point of a log, or its text in the form that `LogPoint.parse` accepts.
+            b: likewise.
+
+        Raises:
+            NotFound: the agent or the mutation does not exist.
+            Compacted: retention has removed the mutation.
+        """
+        points = [LogPoint.parse(each) if isinstance(each, str) else each for each in (a, b)]
+        return await compare(
+            self._calls, self._namespace, points[0], points[1], consistency or self._consistency, timeout_s
+        )
+
+    async def changed(
+        self,
+        observed: Observed | None = None,
+        *,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Changes:
+        """Return which of the observed logs and contexts have changed since they were read.
+
+        Example:
+            if await client.changed(checkpoint.observed): ...  # think again
+
+        Args:
+            observed: the reads to check; None: all reads of this client.
+        """
+        what = observed if observed is not None else self.observed
+        return await changed(self._calls, self._namespace, what, consistency or self._consistency, timeout_s)
+
+    def watch_changed(
+        self, observed: Observed | None = None, *, timeout_s: float | None = None
+    ) -> AsyncGenerator[Changes, None]:
+        """Yield the result of `changed` at once, and again after each further change of the observed logs and contexts.
+
+        Args:
+            observed: at most 64 logs and 16 contexts; None: all that this client has read until now.
+            timeout_s: how long to retry without reaching any node; None: without limit.
+        """
+        what = observed if observed is not None else self.observed
+        return watch_changed(self._calls, self._namespace, what, timeout_s)
+
+    # Questions to people
+
+    def questions(
+        self,
+        *,
+        agent: str | None = None,
+        follow: bool = False,
+        limit: int | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Question, None]:
+        """Yield the open questions of agents to people (`Agent.ask`), oldest first.
+
+        Args:
+            agent: only those of this agent.
+            follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
+                once more.
+            limit: read only the questions that were stored first, at most this many. Not with `follow`.
+            timeout_s: limits each call to the nodes.
+
+        Raises:
+            Invalid: `limit` is below 1, or is given with `follow`.
+        """
+        if limit is not None and (follow or limit < 1):
+            raise Invalid("limit must be at least 1, and cannot be used with follow", metadata={"field": "limit"})
+        return self._questions.follow(agent, timeout_s) if follow else self._questions.open(agent, timeout_s, limit)
+
+    async def answer(
+        self,
+        id: str,  # noqa: A002 - as LangGraph, MCP and others call it
+        value: JSONLike,
+        *,
+        agent: str | None = None,
+        cause: str = "",
+        timeout_s: float | None = None,
+    ) -> None:
+        """Answer an open question. Each is answered once.
+
+        Example:
+            async for question in client.questions():
+                await client.answer(question.id, input(question.value) == "yes")
+
+        Args:
+            id: `Question.id`.
+            value: `True` or `False`, or JSON that fits `Question.response_schema`.
+            agent: the agent that asks; needed if several use this id.
+            cause: the reason for the answer, for the record.
+
+        Raises:
+            NotFound: there is no such question, or it has ended.
+            Conflict: `QUESTION_ANSWERED`, it was already answered.
+            Invalid: the answer does not fit the question.
+        """
+        with if_undecided(
+            "Repeat the call: a question is answered only once. `Conflict` or `NotFound` then means that it has an "
+            "answer or has ended, perhaps by the first call."
+        ):
+            await self._questions.answer(id, value, agent, timeout_s, cause)
+
+    async def withdraw(self, id: str, *, agent: str) -> None:  # noqa: A002
+        """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
+
+        Raises:
+            NotFound: there is no such question.
+        """
+        with if_undecided("Repeat the call. It raises `NotFound` if the first call has ended the question."):
+            count = await self._questions.withdraw(agent, question_id=id)
+        if not count:
+            raise NotFound(f"agent {agent!r} has no question with the id {id!r}", reason=Reason.QUESTION_NOT_FOUND)
+
+    # Shared contexts
+
+    def context(
+        self,
+        name: str,
+        *,
+        create: bool = True,
+        schema: Mapping[str, JSONLike] | None = None,
+        seed: Mapping[str, JSONLike] | bytes | None = None,
+        store: str | Path | None = None,
+        after: Cursor | None = None,
+        timeout_s: float | None = None,
+    ) -> Context:
+        """Return a shared document as a local replica: `async with client.context("plan") as plan: ...`.
+
+        Opening waits for a node. If the local store already holds the document, it waits 2 s at most and then works
+        offline.
+
+        Args:
+            create: create the context if it does not exist.
+            schema: see `create_context`. An existing context gets the roots that its schema lacks; other differences
+                are logged as a warning.
+            seed: initial content of a new context: roots by name (an object becomes a map, an array a list, a string a
+                text), or a Yjs update of client id 1.
+            store: file of the local copy, which outlives the process; None: a file in the client's `data_folder`, or
+                memory if it has none.
+            after: a cursor that the replica must have reached before opening returns, for example one from another
+                agent.
+            timeout_s: time limit of opening, and the default of later calls; None: the client's.
+
+        Raises, when it is opened:
+            Unavailable: no node answers in time.
+            NotFound: the context does not exist and `create` is False, or it was deleted since the local copy was made.
+            Conflict: another process has the store open.
+        """
+        check_text(context=name)
+        from tallystick.contexts.open_context import ContextFactory  # imports pycrdt, which few programs need
+
+        opener = ContextFactory(
+            self._calls, self._contexts, self._writers, self._namespace, self._actor, self._data_folder
+        )
+        return opener.context(
+            name, create=create, schema=schema, seed=seed, store=store, after=after, timeout_s=timeout_s
+        )
+
+    def contexts(
+        self, *, prefix: str = "", consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> AsyncGenerator[ContextInfo, None]:
+        """Yield the contexts with this name prefix, ordered by name. `timeout_s` limits the fetch of each page."""
+        return self._contexts.list(prefix, consistency, timeout_s)
+
+    async def describe_context(
+        self, name: str, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> ContextInfo:
+        """Return the name, guid and other stored data of a context, without its content.
+
+        Raises:
+            NotFound: the context does not exist.
+        """
+        return await self._contexts.describe(name, consistency=consistency, timeout_s=timeout_s)
+
+    async def create_context(
+        self,
+        name: str,
+        *,
+        schema: Mapping[str, JSONLike] | None = None,
+        seed: bytes = b"",
+        guid: bytes | None = None,
+        exist_ok: bool = False,
+        timeout_s: float | None = None,
+    ) -> ContextInfo:
+        """Create a shared context: a new document with this name.
+
+        Args:
+            schema: the roots, their types and a JSON Schema of each:
+                `{"roots": {"tasks": {"type": "map", "schema": {...}}}, "strict": True}`.
+            seed: the initial content: a Yjs update (v1) of client id 1 alone.
+            guid: 16 random bytes; made by the client if None. A second call with the same guid has no further effect.
+            exist_ok: if the name is taken, return the existing context.
+
+        Raises:
+            AlreadyExists: another document has the name.
+            NotFound: the document with this guid was deleted.
+            Invalid: the name, the schema or the seed breaks a rule or a limit.
+        """
+        return await self._contexts.create(
+            name, schema=schema, seed=seed, guid=guid, exist_ok=exist_ok, timeout_s=timeout_s
+        )
+
+    async def delete_context(self, name: str, *, guid: bytes | None = None, timeout_s: float | None = None) -> Revision:
+        """Delete a document permanently. Its name can be used again.
+
+        Args:
+            guid: guid of the document; None: looked up by name.
+
+        Raises:
+            NotFound: the context does not exist, or the name now belongs to another document.
+        """
+        return await self._contexts.delete(name, guid=guid, timeout_s=timeout_s)
+
+    def stored_context(self, name: str) -> StoredContext:
+        """Return a context as the nodes store it, without a local replica, to inspect and maintain it."""
+        check_text(context=name)
+        from tallystick.contexts.stored_context import StoredContext
+
+        ref = context_pb2.ContextRef(namespace=self._namespace, name=name)
+        return StoredContext(self._calls, self._contexts, self._writers, ref, actor=self._actor)
+
+    async def verify_contexts(
+        self, name: str = "", *, everywhere: bool = False, deep: bool = False, timeout_s: float | None = None
+    ) -> Verified:
+        """Check whether all voters hold identical documents. Documents that are being edited can differ briefly.
+
+        Args:
+            name: check only this context; "": all of them.
+            everywhere: check the contexts of all namespaces.
+            deep: compare the content of every context. Otherwise that is done for the compacted ones and for 200
+                others, and the rest are compared by their stored digests.
+        """
+        return await self._contexts.verify(name, everywhere=everywhere, deep=deep, timeout_s=timeout_s)
+
+    # The nodes
 
     async def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> NodeStatus:
         """Return the status of the node at an endpoint; None: of any node that answers.
@@ -421,6 +770,9 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
         self._calls.use_loop()
         await shield(self._close())
 
+    def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
+        return PagedRead(self._calls, consistency or self._consistency, timeout_s)
+
     async def _close(self) -> None:
         await self._calls.background.close()
         self._calls.closed = True
@@ -429,3 +781,77 @@ class Client(ContextMethods, EventMethods, OverviewMethods, QuestionMethods):
             self._calls.guard.fetcher.close()
         if self._calls.holders is not None:
             self._calls.holders.close()
+
+
+def _traced_calls() -> type[Calls]:
+    """Return the class of calls with spans. Raises `Invalid` if OpenTelemetry is not installed."""
+    try:
+        from tallystick._rpc.tracing import TracedCalls
+    except ImportError as error:
+        raise Invalid(f"tracing needs OpenTelemetry: {install_advice('otel')}") from error
+    return TracedCalls
+
+
+def _trackers(observe: bool | Literal["task"]) -> ReadTracker | TaskReadTrackers:
+    """Return the tracker of reads. Raises `Invalid` for another text than "task"."""
+    if isinstance(observe, str) and observe != "task":
+        raise Invalid(f'observe is True, False or "task", not {observe!r}', metadata={"field": "observe"})
+    return TaskReadTrackers() if observe == "task" else ReadTracker(is_on=observe)
+
+
+def _token_of(source: TokenLike | None, tls: TLS | None, folder: Path | None) -> Token | None:
+    """Return the client's token. Raises `Invalid` if the source has none, or if it would be sent unencrypted."""
+    if source is None:
+        return None
+    if folder is not None:
+        raise Invalid("a store in a folder has no access rules: leave out the token", metadata={"field": "token"})
+    if tls is None:
+        raise Invalid('a token is sent only over TLS: add tls=TLS(ca="ca.pem")', metadata={"field": "token"})
+    return Token(source)
+
+
+def _secret_entries(given: Iterable[SecretSource | SubjectKeys]) -> tuple[SecretSource | SubjectKeys, ...]:
+    """Return the entries of `secrets=`. Raises `Invalid` for anything else, without showing it."""
+    entries = tuple(given) if isinstance(given, Iterable) else (None,)
+    if not all(isinstance(each, SecretSource | SubjectKeys) for each in entries):
+        raise Invalid('secrets is a list of sources, such as [Env("CRM_*")]', metadata={"field": "secrets"})
+    if sum(isinstance(each, SubjectKeys) for each in entries) > 1:
+        raise Invalid("secrets may have only one store for the keys of subjects", metadata={"field": "secrets"})
+    return entries
+
+
+def _guard_of(entries: Sequence[object], calls: Calls, *, redact: bool) -> Guard | None:
+    """Return the guard of a client; None if it has nothing to redact."""
+    sources = [each for each in entries if isinstance(each, SecretSource)]
+    if not (sources or redact):
+        return None
+    return Guard(sources, kinds=redact, clock=calls.outside.clock, timeout_s=calls.timeout_s)
+
+
+def _endpoints_of(
+    addresses: Sequence[str],
+    tls: TLS | None,
+    token: Token | None,
+    folder: Path | None,
+    machine: Environment,
+    *,
+    pinned: bool,
+    keys: StoreKeys,
+) -> Endpoints:
+    """Return a client's endpoints. With a token it stays on them, since nodes name their ports for certificates."""
+    certificates = Certificates(tls) if tls is not None else None
+
+    def make(address: str) -> Endpoint:
+        if folder is not None and address == str(folder):
+            from tallystick._folder.endpoint import FolderEndpoint
+
+            return FolderEndpoint(folder, machine, keys)
+        return Endpoint(address, certificates, machine, token)
+
+    return Endpoints(addresses, make, machine.rng, pinned=pinned or folder is not None or token is not None)
+
+
+def _addresses_of(endpoints: str | Path | Sequence[str]) -> list[str]:
+    """Return each endpoint as `host:port`. Raises `Invalid` if one is not an address."""
+    texts = str(endpoints).split(",") if isinstance(endpoints, str | Path) else endpoints
+    return [parse_address(text) for text in texts if text.strip()]

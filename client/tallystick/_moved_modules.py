@@ -1,4 +1,4 @@
-"""Old names of modules, which values pickled by version 0.1 refer to."""
+"""Old names of modules, which values pickled by earlier versions refer to."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ _MOVED: Final = {
     "_status": "_model.status",
     "_tls": "_rpc.tls",
     "_values": "_model.log",
+    "agents.timeline_values": "agents.timeline",
     "causality.values": "_model.causality",
     "contexts.cursor": "_model.cursor",
     "contexts.records": "contexts.node_records",

@@ -62,10 +62,9 @@ from tallystick._rpc.tls import TLS
 from tallystick._sync_portal import Portal, SyncIterator
 from tallystick._sync_run import run_sync
 from tallystick.access import Access, AccessRules, Caller
-from tallystick.agents.agent import Agent, ResultT
+from tallystick.agents.agent import DEFAULT_TAIL, Agent, ResultT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
-from tallystick.agents.log_reader import DEFAULT_TAIL
-from tallystick.agents.timeline_values import Timeline
+from tallystick.agents.timeline import Timeline
 from tallystick.contexts.changes import Change
 from tallystick.contexts.context import Context
 from tallystick.contexts.delivery import Ack

@@ -1,68 +1,354 @@
-"""An agent with its log, branches, history and outbox."""
+"""`Agent`: one branch of an agent's log, and everything that a program can do with it.
+
+Its methods check and document their arguments. The requests are made in `reads`, `writes`, `checkpoints` and `removal`,
+and in the packages of the other features.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, suppress
-from functools import cached_property, partial
+from datetime import datetime
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
+from tallystick import ops
 from tallystick._model import convert
-from tallystick._model.json import JSON, JSONLike
-from tallystick._model.listings import QUESTIONS, BranchInfo
-from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._model.causality import Observed
+from tallystick._model.json import JSON, JSONLike, ObjectLike, check_text, decode, encode, pointer
+from tallystick._model.listings import QUESTIONS, BranchInfo, LeaseInfo
+from tallystick._model.log import (
+    MAIN,
+    Appended,
+    Checkpoint,
+    Consistency,
+    DecidedMutation,
+    Mutation,
+    Operation,
+    Revision,
+    Snapshot,
+    StateDigest,
+)
+from tallystick._model.owned_names import owner_of
+from tallystick._rpc.call_limits import REFERENCES_KEPT
+from tallystick._rpc.calls import Calls
 from tallystick._rpc.paged_read import PagedRead
-from tallystick.agents.history_remover import HistoryRemover
-from tallystick.agents.timeline import read_timeline
-from tallystick.agents.timeline_values import Timeline
+from tallystick.agents import checkpoints, reads, removal, writes
+from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
+from tallystick.agents.reads import Parts, PartsRead, count
+from tallystick.agents.timeline import Timeline, read_timeline
 from tallystick.branches import Branches
-from tallystick.erasure import Erasure, ErasureWait
-from tallystick.errors import AlreadyExists, Invalid, Reason, TallystickError
+from tallystick.erasure import Erasure
+from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason, StaleOwner, TallystickError
+from tallystick.history.apply_merge import ATTEMPTS
 from tallystick.history.diff import StateChange
+from tallystick.history.diff_operations import mutations
 from tallystick.history.history import History, Point
-from tallystick.leases.lease import DEFAULT_TTL_S, Lease
-from tallystick.leases.write_epoch import WriteEpoch
+from tallystick.history.save_state import StateSaver
+from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, describe_lease, release_lease
+from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
+from tallystick.retention import CompactedLog
 from tallystick.runs.calls import check_not_generator, is_async
 from tallystick.runs.holder import holder_name
 from tallystick.runs.lease import RunLease
-from tallystick.runs.pause import PauseGrants, PauseLeases
+from tallystick.runs.pause import Pause, PauseGrants, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.runs import Execution, Runs, Submit
+from tallystick.runs.scope import CURRENT, record_use
 from tallystick.runs.threads import RunExecutor
-from tallystick.v1 import branch_pb2, erasure_pb2, state_pb2
+from tallystick.schemas.compatible_versions import check_comparable
+from tallystick.schemas.migration_results import Brought
+from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot, as_model, as_state
+from tallystick.schemas.version_cache import has_no_state
+from tallystick.steps.arguments import StepArguments
+from tallystick.steps.change import StepChange, StepOperations
+from tallystick.steps.large_results import looks_like_reference
+from tallystick.steps.requests import StepRequests
+from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed, StepPolicy, run_step
+from tallystick.steps.steps import Steps
+from tallystick.steps.turn import OnOpen, Turn
+from tallystick.v1 import common_pb2, reads_pb2
+
+DEFAULT_TAIL: Final = 100
 
 ResultT = TypeVar("ResultT")
 
 
-class Agent(HistoryRemover):
+class Agent:
     """One branch of an agent: its log, state and checkpoints. Created by `Client.agent`; holds no connection.
 
     Every method may raise `Unavailable` (nothing happened). A write may raise `Undecided` (it may have been applied):
     retry it with `error.metadata["idempotency_key"]`. `timeout_s` limits the whole call, retries included.
     """
 
-    @cached_property
-    def _branches(self) -> Branches:
-        return Branches(self._calls, self._ref, self._actor)
+    def __init__(
+        self, calls: Calls, *, namespace: str, name: str, actor: str, consistency: Consistency, branch: str = MAIN
+    ) -> None:
+        self._calls = calls
+        make = _shared_reference if type(name) is str else _reference  # equal names may have different owners
+        self._ref, self._name, self._branch = make(namespace, name, branch)
+        self._actor = actor
+        self._consistency = consistency
+        self._fence = WriteEpoch()
+        self._writer = writes.Writer(calls, self._ref, self._name, self._branch, self._fence, actor)
+        self._seen_state = b"{}"
+        """The state that was last read at the end of the log, as JSON text."""
 
-    @cached_property
-    def _questions(self) -> Questions:
-        return Questions(self._calls, self.namespace, self._other)
+    def __repr__(self) -> str:
+        return f"Agent({self.name!r}, namespace={self.namespace!r}, branch={self.branch!r})"
 
-    @cached_property
-    def _runs(self) -> Runs:
-        pauses = PauseGrants(PauseLeases(self._calls, self._ref, self._actor), self._fence)
-        return Runs(self, self._questions, pauses, self._calls.outside)
+    @property
+    def name(self) -> str:
+        """The agent's name."""
+        return self._name
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of the agent."""
+        return self._ref.namespace
+
+    @property
+    def branch(self) -> str:
+        """The branch that this object reads."""
+        return self._branch
+
+    @property
+    def observed(self) -> Observed:
+        """The other logs and contexts that this client has read. Later mutations carry those not yet recorded."""
+        return self._calls.observing.all(besides=(self.name, self.branch))
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the lease that writes of this object carry now; 0: none.
+
+        Raises:
+            StaleOwner: the lease was lost.
+        """
+        return self._fence.epoch
+
+    @property
+    def steps(self) -> Steps:
+        """The agent's steps: begin, complete, fail, list and load them one by one. `step` does a whole step."""
+        return self._steps
 
     @property
     def history(self) -> History:
         """The agent's history: differences, reverts, undo and redo."""
         return History(self, self._branches, partial(self._calls.redacted, self.name))
+
+    # Reading the state and the log
+
+    async def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
+        """Return the agent's state; `{}` if the agent does not exist. `rehydrate` also returns what came with it."""
+        return (await self.rehydrate(tail=0, consistency=consistency, timeout_s=timeout_s)).state
+
+    async def read(
+        self,
+        *,
+        checkpoint: str | None = None,
+        seq: int | None = None,
+        time: datetime | None = None,
+        at_turn: bool = False,
+        tail: int = 0,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Snapshot:
+        """Return the state at the head, or at one of: a checkpoint, a seq, a time (last mutation not after it), a turn.
+
+        The state is returned as it is stored; `rehydrate` and `upcast` migrate it to the program's schema version.
+
+        Example:
+            newest = (await agent.read(path="/messages", last=10)).state
+
+        Args:
+            at_turn: read at the end of the last completed turn; the tail has the later mutations. See `rehydrate`.
+            tail: also return the mutations after the newest checkpoint, at most this many (limit 1000).
+            path: a JSON Pointer; `state` is only this part. A part is not for `upcast`, and `save(merge=True)` does not
+                count it as read.
+            paths: several JSON Pointers instead; `state` is a dict of the parts by path, without the missing ones.
+            last: of each part that is a list, only this many items at its end.
+            consistency: consistency of this read; None: the client's default.
+
+        Raises:
+            NotFound: the agent, or the point of its log, does not exist; or, with `PATH_NOT_FOUND`, the state at
+                `metadata["seq"]` has nothing at `path`.
+            Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
+        """
+        request = reads.request_at(self._ref, checkpoint, seq, time, at_turn=at_turn)
+        if request.WhichOneof("at") != "seq":  # The state at a seq is the same in every execution of a run.
+            record_use(self.namespace, self._name, self._branch)
+        request.tail_limit = tail
+        read = self._paged(consistency, timeout_s)
+        if path or paths is not None or last is not None:
+            return await PartsRead(read, self._ref, Parts(path, paths, last)).one(request)
+        snapshot, stored = await reads.read_state(read, request)
+        if request.WhichOneof("at") is None:
+            self._seen_state = stored
+        return snapshot
+
+    def states(
+        self,
+        at: Iterable[int | str | datetime],
+        *,
+        path: str = "",
+        paths: Iterable[str] | None = None,
+        last: int | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Snapshot, None]:
+        """Yield the states at many points, in the order given. In ascending or descending order they cost one replay.
+
+        Example:
+            async for snapshot in agent.states(at=["turn-2", "turn-1", 0]):
+                print(snapshot.seq, snapshot.state)
+
+        Args:
+            at: seqs, names of checkpoints, and times.
+            path, paths, last: the parts of each state, as in `read`.
+            timeout_s: limits the fetch of each page.
+
+        Raises:
+            NotFound, Compacted: as `read`, after the states before that point were yielded.
+        """
+        read = PartsRead(self._paged(consistency, timeout_s), self._ref, Parts(path, paths, last))
+        return read.many(reads.log_points(at))
+
+    async def state_digest(
+        self,
+        *,
+        checkpoint: str | None = None,
+        seq: int | None = None,
+        time: datetime | None = None,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> StateDigest:
+        """Return the digest of the state at the head, a checkpoint, a seq or a time. The state itself is not sent.
+
+        Raises:
+            NotFound: the agent, or the point of its log, does not exist.
+            Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
+        """
+        request = reads.request_at(self._ref, checkpoint, seq, time)
+        return await reads.read_digest(self._paged(consistency, timeout_s), request)
+
+    async def rehydrate(
+        self,
+        *,
+        checkpoint: str | None = None,
+        seq: int | None = None,
+        time: datetime | None = None,
+        at_turn: bool = False,
+        tail: int = DEFAULT_TAIL,
+        missing_ok: bool = True,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Snapshot:
+        """Return what a starting agent needs: its state, the newest checkpoint, and the mutations since.
+
+        An agent without a log starts at seq 0 with the state `{}`; with `missing_ok=False` that is `NotFound`. The
+        client's upcasters migrate an older state to the program's schema version.
+
+        Args:
+            at_turn: return the state at the end of the last completed turn (seq 0 if there is none), and all later
+                mutations as the tail. `Snapshot.open_turn` is the turn that was left open.
+
+        Raises:
+            NotFound: the point of the log does not exist.
+        """
+        at_head = checkpoint is None and seq is None and time is None and self.branch == MAIN
+        while True:
+            try:
+                snapshot = await self.read(
+                    checkpoint=checkpoint,
+                    seq=seq,
+                    time=time,
+                    at_turn=at_turn,
+                    tail=tail,
+                    consistency=consistency,
+                    timeout_s=timeout_s,
+                )
+                return self._migrate_read(snapshot, is_at_end=not (checkpoint or seq is not None or time or at_turn))
+            except NotFound as error:
+                if not (missing_ok and at_head and error.reason is Reason.AGENT_NOT_FOUND):
+                    raise
+            empty = await reads.empty_snapshot(self._paged(consistency, timeout_s), self._ref)
+            if empty is not None:
+                self._seen_state = b"{}"
+                return empty
+
+    async def rehydrate_as(
+        self,
+        model: type[ModelT],
+        *,
+        initial: ModelT | None = None,
+        checkpoint: str | None = None,
+        seq: int | None = None,
+        time: datetime | None = None,
+        at_turn: bool = False,
+        tail: int = DEFAULT_TAIL,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> TypedSnapshot[ModelT]:
+        """Do the same as `rehydrate`, and return the state as a Pydantic model.
+
+        A later `save` of the model keeps fields of the stored state that the model does not know.
+
+        Example:
+            plan = await agent.rehydrate_as(Plan, initial=Plan(goal="ship it"))
+            print(plan.state.goal, plan.seq)
+
+        Args:
+            initial: the state of an agent that has none yet; None: the model validated from `{}`.
+
+        Raises:
+            NotFound: the point of the log does not exist.
+            Invalid: `SCHEMA_VIOLATION`, the state does not fit the model; the metadata have path, rule and version.
+        """
+        snapshot = await self.rehydrate(
+            checkpoint=checkpoint,
+            seq=seq,
+            time=time,
+            at_turn=at_turn,
+            tail=tail,
+            consistency=consistency,
+            timeout_s=timeout_s,
+        )
+        self._calls.versions.saw_model((self.name, self.branch), model)
+        if initial is not None and has_no_state(snapshot):
+            return TypedSnapshot(initial, snapshot)
+        return TypedSnapshot(as_model(model, snapshot.state, snapshot.given_version), snapshot)
+
+    def log(
+        self,
+        *,
+        after_seq: int = 0,
+        limit: int | None = None,
+        raw: bool = False,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[DecidedMutation, None]:
+        """Yield the mutations after a seq, oldest first, up to the end of the log.
+
+        `after_seq=0` begins with the oldest mutation that retention has kept; see `tallystick.history.beginning`.
+
+        Args:
+            limit: at most this many; no more are fetched.
+            raw: include the hashed bytes, to verify the hash chain (`tallystick.history.Chain`).
+            timeout_s: limits the fetch of each page.
+
+        Raises:
+            NotFound: the agent does not exist.
+            Compacted: retention has removed mutations after this seq; `metadata["oldest_seq"]` is the oldest one left.
+        """
+        most = None if limit is None else count("limit", limit)
+        return reads.list_mutations(self._paged(consistency, timeout_s), self._ref, after_seq, most, raw=raw)
 
     async def timeline(
         self,
@@ -89,8 +375,493 @@ class Agent(HistoryRemover):
             NotFound: the agent or the branch does not exist.
             Unavailable: `BEHIND`, the node has an older version.
         """
-        read = PagedRead(self._calls, consistency or self._consistency, timeout_s)
-        return await read_timeline(read, self._ref, (first_seq, last_seq), samples, limit)
+        return await read_timeline(
+            self._paged(consistency, timeout_s), self._ref, (first_seq, last_seq), samples, limit
+        )
+
+    async def drift(self, state: JSONLike, *, at: Point = None, timeout_s: float | None = None) -> list[StateChange]:
+        """Return the differences between a state in memory and the stored one; see `History.drift`.
+
+        Example:
+            paths = [change.path for change in await agent.drift(self.state, at=self.seq)]
+        """
+        return await self.history.drift(state, at=at, timeout_s=timeout_s)
+
+    # Writing
+
+    async def append(
+        self,
+        *operations: Operation,
+        cause: str = "",
+        trace_id: str = "",
+        schema_version: int = 0,
+        checkpoint: str | None = None,
+        metadata: ObjectLike | None = None,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Append one mutation with these operations to the log. The first append creates the agent.
+
+        Example:
+            await agent.append(ops.set("/next_batch", 2), ops.append("/done", 1), cause="tool:copy#17")
+            await agent.append(ops.append("/done", 2), checkpoint="batch-2", metadata={"rows": 500})
+
+        Args:
+            operations: applied in order, all or none.
+            cause: the reason for the mutation, for the record.
+            checkpoint: create a checkpoint of this name after the mutation: both or none. While a cluster is being
+                upgraded from version 1, the checkpoint is created by a second request.
+            metadata: a JSON object, for the checkpoint.
+            expected_seq: refuse unless the log ends here (0: unless it is empty).
+            idempotency_key: at most 64 bytes; made by the client if None.
+
+        Raises:
+            AlreadyExists: a checkpoint has this name.
+            Conflict: the log ends elsewhere.
+            Invalid: an operation does not fit the state, or a limit is exceeded.
+        """
+        mutation = Mutation.of(*operations, cause=cause, trace_id=trace_id, schema_version=schema_version)
+        return await self.append_many(
+            (mutation,),
+            checkpoint=checkpoint,
+            metadata=metadata,
+            expected_seq=expected_seq,
+            idempotency_key=idempotency_key,
+            timeout_s=timeout_s,
+        )
+
+    async def append_many(
+        self,
+        mutations: Sequence[Mutation],
+        *,
+        checkpoint: str | None = None,
+        metadata: ObjectLike | None = None,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Append several mutations next to each other in the log, all or none, with a checkpoint if that has a name.
+
+        If this program has a schema for the state, the mutations carry its version. A state of an older version is
+        migrated first, by a mutation of its own.
+
+        Raises:
+            AlreadyExists: a checkpoint has this name.
+            Conflict: the log does not end at `expected_seq`; `STATE_VERSION`, the state has a newer version than this
+                program supports.
+            Invalid: an operation does not fit the state, or a limit is exceeded; `SCHEMA_VIOLATION`.
+        """
+        if metadata is not None and checkpoint is None:
+            raise Invalid("metadata belong to a checkpoint: give it a name", metadata={"field": "metadata"})
+        return await writes.append(
+            self._writer, mutations, checkpoint, metadata, expected_seq, idempotency_key, timeout_s
+        )
+
+    async def record(
+        self,
+        kind: str,
+        payload: JSONLike = None,
+        *,
+        cause: str = "",
+        trace_id: str = "",
+        schema_version: int = 0,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Append a custom event, for example `record("tool_result", {...})`. It does not change the state.
+
+        Raises:
+            Conflict: the log does not end at `expected_seq`.
+            Invalid: the kind is empty or `state`, or the payload is not JSON.
+        """
+        mutation = Mutation.event(kind, payload, cause=cause, trace_id=trace_id, schema_version=schema_version)
+        return await self.append_many(
+            (mutation,), expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s
+        )
+
+    async def update(
+        self,
+        members: ObjectLike,
+        *,
+        cause: str = "",
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Set members of the state, as `dict.update` does.
+
+        Example:
+            await agent.update({"status": "done", "answer": 42})
+
+        Raises:
+            Conflict: the log does not end at `expected_seq`.
+            Invalid: the state is not an object, or `members` is empty or too large.
+        """
+        made = [ops.set(pointer(key), value) for key, value in members.items()]
+        return await self.append_many(
+            mutations(made, cause=cause),
+            expected_seq=expected_seq,
+            idempotency_key=idempotency_key,
+            timeout_s=timeout_s,
+        )
+
+    async def save(
+        self,
+        state: JSONLike | ModelInstance,
+        *,
+        merge: bool = False,
+        cause: str = "",
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended | None:
+        """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
+
+        Only the differences are sent and stored. The state saved last is kept in memory, so only the first call reads
+        it from the cluster. Saving an unchanged state appends nothing. If the program read the state with
+        `rehydrate_as`, fields that its model does not know stay; `ops.delete` removes them.
+
+        Example:
+            state["messages"].append({"role": "user", "content": text})
+            await agent.save(state)
+
+        Args:
+            merge: save only what changed since this object last read or saved the state. Changes of other writers stay,
+                but for those of the same values.
+            cause: why the state changed, for the record.
+            expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
+                changes of other writers are overwritten.
+            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
+                so that a repetition after `Undecided` does not overwrite what others have written since.
+
+        Returns:
+            The result of the append; None if the state was unchanged.
+
+        Raises:
+            Conflict: the log ends elsewhere, or other writers kept appending meanwhile.
+            Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
+                `ops` or payloads for more.
+        """
+        plain = as_state(state)
+        seen, saved = self._seen_state, self._calls.redacted(self.name, encode(plain), is_model=plain is not state)
+        try:
+            done = await self._saver.save(
+                saved,
+                merge_base=decode(seen) if merge else None,
+                cause=cause,
+                expected_seq=expected_seq,
+                key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        except BaseException:
+            self._seen_state = seen  # the saver has read the state, and the caller has not
+            raise
+        self._seen_state = saved
+        return done
+
+    async def edit(
+        self,
+        state: JSONLike,
+        *,
+        cause: str = "",
+        wait_s: float = DEFAULT_WAIT_S,
+        force: bool = False,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended | None:
+        """Save a person's changes of the state in a `pause`, or under the lease that this object has.
+
+        Only what changed since this object last read the state is saved. A run sees it at its next step.
+
+        Example:
+            state = await agent.get_state()
+            state["limit"] = 100
+            await agent.edit(state, cause="by ann")
+
+        Args:
+            wait_s: how long to wait for the pause.
+            force: write at once, whichever client holds the lease. That client may overwrite the changes.
+            idempotency_key: as for `save`.
+
+        Returns:
+            The result of the append; None if the state was unchanged.
+
+        Raises:
+            Conflict: the agent has not paused in time, or other clients kept writing.
+            Invalid: the state is not JSON, the difference is too large, or this object runs the agent in another task.
+        """
+        if self._fence.gate is not None and CURRENT.get() is None:
+            self._fence.check_free()  # the run reads with this object too, so the person's changes cannot be told
+
+        async def save(editor: Agent) -> Appended | None:
+            editor._seen_state = self._seen_state
+            done = await editor.save(
+                state, merge=True, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+            self._seen_state = editor._seen_state
+            return done
+
+        if self.epoch != NO_LEASE:
+            return await save(self)
+        if not force:
+            editor = self._editor()
+            async with editor.pause(wait_s=wait_s):
+                return await save(editor)
+        for _ in range(ATTEMPTS):
+            lease = await self.describe_lease(consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
+            with suppress(StaleOwner):  # the lease has just changed hands
+                return await save(self._editor(lease))
+        raise Conflict(f"the lease of agent {self.name!r} changed during each of {ATTEMPTS} attempts")
+
+    def stream(self, *, window: int = DEFAULT_WINDOW, timeout_s: float | None = None) -> AppendStream:
+        """Open a pipeline of appends, for high throughput: `async with agent.stream() as stream: ...`.
+
+        Args:
+            window: maximum number of unanswered appends.
+            timeout_s: the stream fails when no answer arrives for this long.
+        """
+        return AppendStream(self._calls, self._ref, self._fence, actor=self._actor, window=window, timeout_s=timeout_s)
+
+    def turn(
+        self, *, note: JSONLike = None, on_open: OnOpen = "raise", cause: str = "", timeout_s: float | None = None
+    ) -> Turn:
+        """Group the writes of one round of work: `async with agent.turn(): ...`. An agent has one open turn at most.
+
+        Leaving the block ends the turn; an exception, or the death of the program, leaves it open.
+        `rehydrate(at_turn=True)` returns the state at the end of the last completed turn, and the later mutations
+        beside it.
+
+        Args:
+            note: a JSON value for the record.
+            on_open: if an earlier turn is still open: `"raise"`, `"resume"` (continue it) or `"abandon"` (leave it
+                incomplete and begin another).
+
+        Raises, when the block is entered:
+            Conflict: `TURN_CONFLICT`, another turn is open; the metadata have the seq of its first mutation.
+            StaleOwner: another client holds the lease.
+        """
+        return Turn(self._step_requests, note=note, on_open=on_open, cause=cause, timeout_s=timeout_s)
+
+    def outbox(
+        self,
+        path: str | Path,
+        *,
+        patience_s: float = DEFAULT_PATIENCE_S,
+        auto_offline: bool = True,
+        write_back: bool = False,
+        assume_new: bool = False,
+    ) -> Outbox:
+        """Let the agent work offline: `async with agent.outbox("migrator.outbox") as box: ...`.
+
+        The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
+        again, and `Outbox.reconcile` then decides what happens to the offline ones.
+
+        Args:
+            path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
+            patience_s: how long an append waits for a majority before the agent goes offline.
+            auto_offline: go offline when no majority can be reached; otherwise such an append fails.
+            write_back: appends return once they are on the local disk and are sent in the background; `Outbox.flush`
+                waits for them.
+            assume_new: if the file is new and no majority answers, start with the state `{}` instead of failing.
+        """
+        return Outbox(
+            self._log_client(),
+            path,
+            patience_s=patience_s,
+            auto_offline=auto_offline,
+            write_back=write_back,
+            assume_new=assume_new,
+        )
+
+    # Schema versions
+
+    def upcast(self, snapshot: Snapshot) -> Snapshot:
+        """Return the snapshot with its state migrated to the program's schema version. A newer state is left as it is.
+
+        Raises:
+            Invalid: an upcaster is missing.
+        """
+        return self._calls.versions.upcast((self.name, self.branch), snapshot)
+
+    async def check_versions(self, *snapshots: Snapshot, timeout_s: float | None = None) -> None:
+        """Check that states of this agent can be compared and merged, although some may have an older schema version.
+
+        Raises:
+            Conflict: `STATE_VERSION`, an older one needs an upcaster, which this program does not have.
+        """
+        await check_comparable(self._calls, self._ref, snapshots, timeout_s)
+
+    async def migrate(self, *, timeout_s: float | None = None) -> Brought | None:
+        """Migrate the stored state to the schema version of this program, as its next write would do.
+
+        Returns:
+            The result of the migration; None if the agent does not exist, or the program has no schema for its state.
+
+        Raises:
+            Conflict: other writers kept appending.
+            NotFound: `SCHEMA_NOT_FOUND`, that version is not registered.
+            Invalid: an upcaster is missing; `SCHEMA_VIOLATION`, the migrated state is not valid.
+        """
+        return await writes.migrate(self._writer, timeout_s)
+
+    # Checkpoints
+
+    async def checkpoint(
+        self,
+        name: str,
+        *,
+        step: int = 0,
+        metadata: ObjectLike | None = None,
+        pending_calls: Sequence[JSONLike] = (),
+        expected_seq: int | None = None,
+        exist_ok: bool = False,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Checkpoint:
+        """Create a named checkpoint at the end of the log. The state is not copied.
+
+        Args:
+            step: a counter of the caller's own.
+            metadata: a JSON object.
+            pending_calls: calls that have started and not returned yet.
+            exist_ok: if a checkpoint of this name exists, return it, wherever it is.
+
+        Raises:
+            AlreadyExists: a checkpoint at another point has this name.
+            NotFound: the agent does not exist.
+            Conflict: the log does not end at `expected_seq`.
+        """
+        observed = self._calls.observing.record(self.name, self.branch)
+        request = writes.checkpoint_request(name, metadata, observed, step=step, pending_calls=pending_calls)
+        try:
+            return await checkpoints.create(self._writer, request, expected_seq, idempotency_key, timeout_s)
+        except AlreadyExists as error:
+            if not exist_ok or error.reason is not Reason.CHECKPOINT_EXISTS:
+                raise
+            return await self.get_checkpoint(name, timeout_s=timeout_s)
+
+    def checkpoints(
+        self,
+        *,
+        newest_first: bool = False,
+        before: str | None = None,
+        limit: int | None = None,
+        where: ObjectLike | None = None,
+        prefix: str = "",
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Checkpoint, None]:
+        """Yield the checkpoints in the order of their creation, oldest first. The nodes apply the filters.
+
+        Example:
+            async for checkpoint in agent.checkpoints(newest_first=True, where={"by": "planner"}, limit=10):
+                print(checkpoint.name)
+
+        Args:
+            before: only those created before the checkpoint of this name.
+            limit: at most this many.
+            where: only those whose metadata has all these members with equal values; `True` is not 1, and a missing
+                member is not `None`. A key that begins with `/` is a JSON Pointer.
+            prefix: only those whose names begin with it.
+            timeout_s: limits the fetch of each page.
+
+        Raises:
+            NotFound: the agent, or the checkpoint `before`, does not exist.
+        """
+        if not (newest_first or where or prefix) and before is None and limit is None:
+            return checkpoints.list_all(self._paged(consistency, timeout_s), self._ref)
+        if before == "":
+            raise Invalid("before must be the name of a checkpoint, or None", metadata={"field": "before"})
+        check_text(before=before, prefix=prefix)
+        request = reads_pb2.FindCheckpointsRequest(
+            agent=self._ref,
+            newest_first=newest_first,
+            before=before or "",
+            prefix=prefix,
+            where=checkpoints.conditions(where or {}),
+        )
+        most = None if limit is None else count("limit", limit)
+        return checkpoints.CheckpointSearch(self._paged(consistency, timeout_s), request, most).results()
+
+    async def get_checkpoint(
+        self, name: str, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> Checkpoint:
+        """Return the checkpoint of this name.
+
+        Raises:
+            NotFound: the agent or the checkpoint does not exist.
+        """
+        return await checkpoints.get(self._paged(consistency, timeout_s), self._ref, name)
+
+    async def pin(self, checkpoint: str, *, timeout_s: float | None = None) -> Revision:
+        """Keep a checkpoint and its state permanently, even when retention removes the mutations around it.
+
+        Raises:
+            NotFound: there is no checkpoint of that name.
+            Compacted: retention has already removed its state.
+        """
+        return await checkpoints.set_pinned(self._writer, checkpoint, timeout_s, is_pinned=True)
+
+    async def unpin(self, checkpoint: str, *, timeout_s: float | None = None) -> Revision:
+        """Unpin a checkpoint, so that retention may remove it.
+
+        Raises:
+            NotFound: there is no checkpoint of that name.
+        """
+        return await checkpoints.set_pinned(self._writer, checkpoint, timeout_s, is_pinned=False)
+
+    async def delete_checkpoint(
+        self,
+        name: str,
+        *,
+        missing_ok: bool = False,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Revision:
+        """Delete a checkpoint with its metadata, also if it is pinned. The name can be used again.
+
+        Branches that share the checkpoint lose it too. The state there can still be read by its seq, until `compact`
+        or retention removes it.
+
+        Example:
+            await agent.delete_checkpoint("draft-1")
+
+        Raises:
+            NotFound: the agent does not exist; or the checkpoint does not, and `missing_ok` is False.
+            Invalid: this branch only shares the checkpoint; delete it on the branch that the error names.
+            Conflict: the log does not end at `expected_seq`.
+            StaleOwner: another client holds the lease.
+        """
+        answer = await checkpoints.delete(
+            self._writer, [name], expected_seq, idempotency_key, timeout_s, missing_ok=missing_ok
+        )
+        return convert.revision(answer.revision)
+
+    async def delete_checkpoints(
+        self,
+        names: Iterable[str],
+        *,
+        missing_ok: bool = False,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> int:
+        """Delete up to 10,000 checkpoints, all or none, and return their number. Otherwise as `delete_checkpoint`.
+
+        Example:
+            await agent.delete_checkpoints(["draft-1", "draft-2"], missing_ok=True)
+        """
+        if isinstance(names, str):
+            raise Invalid("names is one text: pass a list, or call delete_checkpoint", metadata={"field": "names"})
+        answer = await checkpoints.delete(
+            self._writer, list(names), expected_seq, idempotency_key, timeout_s, missing_ok=missing_ok
+        )
+        return answer.deleted
+
+    # Runs and steps
 
     async def run(
         self,
@@ -141,6 +912,76 @@ class Agent(HistoryRemover):
                 with execution.scope.entered():
                     execution.result = await function(self, *args, **kwargs)
         return cast("ResultT", execution.result)
+
+    async def step(
+        self,
+        name: str,
+        effect: Effect,
+        *args: object,
+        on_ambiguous: OnAmbiguous = "raise",
+        on_failed: OnFailed = "raise",
+        change: StepOperations | None = None,
+        schema_version: int = 0,
+        expected_seq: int | None = None,
+        cause: str = "",
+        timeout_s: float | None = None,
+    ) -> JSON:
+        """Run a side effect once. Its start is logged before it runs, and its result afterwards.
+
+        When a restarted program calls its steps again, a completed step returns its recorded result without running.
+        The outcome of a step that was started and has no result is unknown; `on_ambiguous` says what to do then. An
+        exception of the effect is recorded and raised. Steps may run concurrently.
+
+        Example:
+            rows = await agent.step("copy-2", copy_batch, 2)
+
+        Args:
+            name: unique among the agent's steps.
+            effect: called with `args`; may be a coroutine function. If it has a parameter `effect_key`, it gets a key
+                that is the same for all attempts: pass it to the service that is called. The result is JSON of at most
+                64 MiB, and is returned as it is read back from the log; above 256 KiB it is stored as a payload.
+            on_ambiguous: for a step whose outcome is unknown: `"raise"`; `"retry"` (if the effect may happen twice);
+                `"fail"` (record it as failed, and raise); or a function that gets the `Step`, checks, and returns
+                `Happened(result)`, or None if the effect did not happen, which runs it again.
+            on_failed: for a step that failed before: `"raise"` or `"retry"`.
+            change: operations on the state, or a function that returns them for the result. They are applied in the
+                entry that completes the step, so once. If they are refused, the result is stored all the same, and the
+                refusal is raised; the next call tries the change again, as that call gives it, without the effect.
+            schema_version, expected_seq: conditions of the change, as for `append` before this call.
+            timeout_s: time limit of each call to the nodes; the effect itself has none.
+
+        A second call of a step that runs in the same client waits for the first. While a plain function runs, the
+        event loop is blocked; the agent's lease is renewed meanwhile. It is also renewed, with a warning, if a
+        coroutine function blocks the loop.
+
+        Raises:
+            Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
+            Invalid: the effect happened, but its result is not JSON or too large; see `ResultNotStored` in the guide.
+            Refused: the change was refused. The step is completed.
+            StaleOwner: another client holds the lease.
+        """
+        loaded = self._steps.loaded(name)
+        if loaded is not None:
+            self._arguments.check(name, args, stacklevel=2)
+            if looks_like_reference(loaded):
+                loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
+            result = decode(loaded)
+            return result if self._calls.guard is None else await self._steps.results.restored(result, timeout_s)
+        if name in self._steps.retries:
+            self._steps.retries.remove(name)
+            on_failed = "retry"
+        wanted = None if change is None else StepChange(change, schema_version, expected_seq)
+        background, block = self._calls.background, self._fence.renewed_while_blocked
+        rules = StepPolicy(on_ambiguous, on_failed, cause, timeout_s, background, self.name, wanted, block)
+        key = (self._ref.namespace, self.name, self.branch, name)
+        async with self._calls.running_steps.hold(key):
+            with self._fence.renewed_in_step(name):
+                result, has_run = await run_step(self._steps, name, effect, args, rules)
+        if has_run:
+            self._arguments.record(name, args)
+        else:
+            self._arguments.check(name, args, stacklevel=2)
+        return await self._steps.results.restored(result, timeout_s)
 
     async def ask(
         self,
@@ -201,13 +1042,76 @@ class Agent(HistoryRemover):
         """
         self._runs.use()
 
-    async def drift(self, state: JSONLike, *, at: Point = None, timeout_s: float | None = None) -> list[StateChange]:
-        """Return the differences between a state in memory and the stored one; see `History.drift`.
+    def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> Pause:
+        """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
+
+        Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
+        continues after 10 s.
 
         Example:
-            paths = [change.path for change in await agent.drift(self.state, at=self.seq)]
+            async with agent.pause():
+                await agent.update({"limit": 100})
+
+        Args:
+            wait_s: how long to wait for running steps, and for the pause of another client.
+
+        Raises, when the block is entered:
+            Conflict: `LEASE_HELD`, they took longer, or a program holds the lease outside a run.
+            Invalid: this object runs the agent, or holds its lease.
         """
-        return await self.history.drift(state, at=at, timeout_s=timeout_s)
+        return Pause(PauseLeases(self._calls, self._ref, self._actor), self._fence, wait_s)
+
+    # Leases
+
+    def lease(
+        self, *, ttl_s: float = DEFAULT_TTL_S, wait_s: float = DEFAULT_WAIT_S, holder: str | None = None
+    ) -> Lease:
+        """Acquire the exclusive right to write this agent's log: `async with agent.lease(ttl_s=10) as lease: ...`.
+
+        Entering the block acquires the lease, which is renewed in the background and released at the end. Within the
+        block all writes of this object, streams included, carry the lease's epoch; writes of others are refused as
+        `StaleOwner`. The agent need not exist yet. Reads need no lease.
+
+        A task that is cancelled, even while it enters or leaves the block, does not keep the lease.
+
+        Args:
+            ttl_s: how long the lease lasts without a renewal, 1 to 3600 s; choose more than the longest pause of the
+                program.
+            wait_s: how long to wait while another client holds the lease; 0: not at all.
+            holder: a name that no other holder uses at the same time; made by the client if None.
+
+        Raises, when the block is entered:
+            Conflict: `LEASE_HELD`, another client held it all the time; the metadata have its holder name.
+            QuotaExceeded: too many leases are held in the cluster.
+            Unavailable: no majority answers.
+            Undecided: the lease may have been acquired; then it expires after `ttl_s`.
+        """
+        check_text(holder=holder or "")
+        return Lease(
+            self._calls,
+            self._ref,
+            self._fence,
+            actor=self._actor,
+            holder=holder or f"{self._actor or 'client'}#{self._calls.outside.new_key()[:16]}",
+            ttl_s=ttl_s,
+            wait_s=wait_s,
+        )
+
+    async def describe_lease(
+        self, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> LeaseInfo:
+        """Return the agent's lease, with its holder; `epoch` is 0 if there never was one."""
+        return await describe_lease(self._paged(consistency, timeout_s), self._ref)
+
+    async def release_lease(self, epoch: int, *, timeout_s: float | None = None) -> LeaseInfo:
+        """End a lease by its epoch, whoever holds it. Meant for operators, when the holder is known to be dead.
+
+        Raises:
+            StaleOwner: the lease of this epoch has expired, or a newer one is held.
+        """
+        return await release_lease(self._calls, self._ref, epoch, self._actor, timeout_s)
+
+    # Branches and copies
 
     async def fork(
         self,
@@ -283,14 +1187,7 @@ class Agent(HistoryRemover):
 
     def on_branch(self, branch: str) -> Agent:
         """Return the agent on another branch, which need not exist. Nothing is sent."""
-        return Agent(
-            self._calls,
-            namespace=self.namespace,
-            name=self.name,
-            actor=self._actor,
-            consistency=self._consistency,
-            branch=branch,
-        )
+        return self._other(self.name, branch)
 
     def branches(
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
@@ -301,6 +1198,33 @@ class Agent(HistoryRemover):
             NotFound: the agent does not exist.
         """
         return self._branches.list(consistency or self._consistency, timeout_s)
+
+    # Removal
+
+    async def compact(self, *, before: int | None = None, timeout_s: float | None = None) -> CompactedLog:
+        """Remove the history before a seq now, so that the state at that seq is the oldest that can be read.
+
+        Removed are the mutations up to and including `before`, and the checkpoints before it that are not pinned. The
+        state and the seq at the end of the log do not change. If the retention policy of the namespace names an
+        archive, the history is written there first. A long history is removed in several commands.
+
+        Example:
+            kept = await agent.get_checkpoint("turn-40")
+            done = await agent.compact(before=kept.seq)
+            assert not done.held, "a branch, a turn or a lease needs older history"
+
+        Args:
+            before: a seq; None: the end of the log.
+            timeout_s: limits the removal of each 2,000 mutations.
+
+        Raises:
+            NotFound: the agent does not exist, or its log ends before that seq.
+            Unavailable: `ARCHIVE_FAILED`, the archive cannot be written; history that is not there stays.
+            Conflict: the agent was deleted and created again meanwhile.
+        """
+        if before is not None and (isinstance(before, bool) or not isinstance(before, int) or not 0 <= before < 2**63):
+            raise Invalid("before must be a seq: a whole number, at least 0", metadata={"field": "before"})
+        return await removal.compact(self._writer, before, timeout_s)
 
     async def delete_branch(
         self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
@@ -313,20 +1237,10 @@ class Agent(HistoryRemover):
                 `expected_seq`.
             Invalid: the branch is `main`, which only `delete` removes.
         """
-        request = branch_pb2.DeleteBranchRequest(
-            agent=self._ref,
-            idempotency_key=self._calls.key(idempotency_key),
-            expected_seq=expected_seq,
-            epoch=self._fence.epoch,
-            actor=self._actor,
-        )
-        answer = await self._write(lambda node: node.branches.DeleteBranch, request, timeout_s)
-        self._calls.session.saw(answer.revision)
-        self._calls.versions.forget(self.name)
-        self._calls.observing.remove_log(self.name, self.branch)
+        revision = await removal.delete_branch(self._writer, expected_seq, idempotency_key, timeout_s)
         self._forget_log()
         await self._withdraw_questions(self.branch)
-        return convert.revision(answer.revision)
+        return revision
 
     async def delete(
         self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
@@ -338,20 +1252,10 @@ class Agent(HistoryRemover):
             Conflict: the log does not end at `expected_seq`.
             Invalid: this object is on a branch; use `delete_branch` to delete only the branch.
         """
-        request = state_pb2.DeleteAgentRequest(
-            agent=self._ref,
-            idempotency_key=self._calls.key(idempotency_key),
-            expected_seq=expected_seq,
-            epoch=self._fence.epoch,
-            actor=self._actor,
-        )
-        answer = await self._write(lambda node: node.state.DeleteAgent, request, timeout_s)
-        self._calls.session.saw(answer.revision)
-        self._calls.versions.forget(self.name)
-        self._calls.observing.remove_log(self.name)
+        revision = await removal.delete_agent(self._writer, expected_seq, idempotency_key, timeout_s)
         self._forget_log()
         await self._withdraw_questions(None)
-        return convert.revision(answer.revision)
+        return revision
 
     async def erase(
         self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
@@ -378,57 +1282,69 @@ class Agent(HistoryRemover):
         """
         if not wait_s >= 0:
             raise Invalid("wait_s must be at least 0 seconds", metadata={"field": "wait_s"})
-        request = erasure_pb2.EraseAgentRequest(
-            agent=self._ref,
-            idempotency_key=self._calls.key(idempotency_key),
-            epoch=self._fence.epoch,
-            actor=self._actor,
-        )
-        with needs_upgraded_nodes("erasing an agent"):
-            answer = await self._write(lambda node: node.erasures.EraseAgent, request, timeout_s)
-            while not answer.number:  # the agent's lease has ended with it
-                answer = await self._calls.write(
-                    lambda node: node.erasures.EraseAgent, request, key=request.idempotency_key, timeout_s=timeout_s
-                )
-        self._calls.session.saw(answer.revision)
-        self._calls.versions.forget(self.name)
-        self._calls.observing.remove_log(self.name)
+        erasure = await removal.erase(self._writer, idempotency_key, timeout_s)
         self._forget_log()
-        return await ErasureWait(self._calls, self._ref, answer).result(wait_s)
+        return await erasure.result(wait_s)
 
-    def outbox(
-        self,
-        path: str | Path,
-        *,
-        patience_s: float = DEFAULT_PATIENCE_S,
-        auto_offline: bool = True,
-        write_back: bool = False,
-        assume_new: bool = False,
-    ) -> Outbox:
-        """Let the agent work offline: `async with agent.outbox("migrator.outbox") as box: ...`.
+    # These parts are made at their first use: programs make an object for each call, and only the garbage collector
+    # frees one that its parts refer to.
 
-        The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
-        again, and `Outbox.reconcile` then decides what happens to the offline ones.
+    @cached_property
+    def _step_requests(self) -> StepRequests:
+        return StepRequests(self._calls, self._ref, self._fence, self._actor)
 
-        Args:
-            path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
-            patience_s: how long an append waits for a majority before the agent goes offline.
-            auto_offline: go offline when no majority can be reached; otherwise such an append fails.
-            write_back: appends return once they are on the local disk and are sent in the background; `Outbox.flush`
-                waits for them.
-            assume_new: if the file is new and no majority answers, start with the state `{}` instead of failing.
-        """
-        return Outbox(
-            self._line(),
-            path,
-            patience_s=patience_s,
-            auto_offline=auto_offline,
-            write_back=write_back,
-            assume_new=assume_new,
+    @cached_property
+    def _steps(self) -> Steps:
+        return Steps(self._step_requests, self._consistency, partial(writes.migrate_for_step, self._writer))
+
+    @cached_property
+    def _arguments(self) -> StepArguments:
+        return StepArguments(partial(self._calls.redacted, self.name))
+
+    @cached_property
+    def _saver(self) -> StateSaver:
+        keep = partial(self._calls.versions.keep_unknown_fields, (self.name, self.branch))
+        return StateSaver(self, keep, None if self._calls.guard is None else partial(self._calls.redacted, self.name))
+
+    @cached_property
+    def _branches(self) -> Branches:
+        return Branches(self._calls, self._ref, self._actor)
+
+    @cached_property
+    def _questions(self) -> Questions:
+        return Questions(self._calls, self.namespace, self._other)
+
+    @cached_property
+    def _runs(self) -> Runs:
+        pauses = PauseGrants(PauseLeases(self._calls, self._ref, self._actor), self._fence)
+        return Runs(self, self._questions, pauses, self._calls.outside)
+
+    def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
+        return PagedRead(self._calls, consistency or self._consistency, timeout_s)
+
+    def _other(self, name: str, branch: str = MAIN) -> Agent:
+        """Return a new object, which has no lease, for a log of this namespace."""
+        return Agent(
+            self._calls,
+            namespace=self.namespace,
+            name=name,
+            actor=self._actor,
+            consistency=self._consistency,
+            branch=branch,
         )
 
-    def _other(self, name: str) -> Agent:
-        return Agent(self._calls, namespace=self.namespace, name=name, actor=self._actor, consistency=self._consistency)
+    def _editor(self, under: LeaseInfo | None = None) -> Agent:
+        """Return another object for this log, so that other writes of this one do not get the edit's lease."""
+        editor = self._other(self.name, self.branch)
+        if under is not None and under.is_held:
+            editor._fence.take(BorrowedEpoch(under.epoch))  # noqa: SLF001 - it is of this class
+        return editor
+
+    def _migrate_read(self, snapshot: Snapshot, *, is_at_end: bool) -> Snapshot:
+        migrated = self.upcast(snapshot)
+        if is_at_end and migrated.given_version != snapshot.given_version:
+            self._seen_state = encode(migrated.state)
+        return migrated
 
     def _forget_log(self) -> None:
         """Drop what this object knows of its log, which was deleted."""
@@ -457,8 +1373,18 @@ class Agent(HistoryRemover):
         lease = RunLease(self.name, self._fence, make)
         return self._runs.begin(function, args, kwargs, lease, resume=resume, submit=submit)
 
-    def _line(self) -> LogClient:
-        def on_fork(forked: Agent) -> LogClient:
-            return forked._line()
+    def _log_client(self) -> LogClient:
+        return LogClient(self, self._calls, self._ref, self._actor, lambda: self._fence.epoch, Agent._log_client)
 
-        return LogClient(self, self._calls, self._ref, self._actor, lambda: self._fence.epoch, on_fork)
+
+def _reference(namespace: str, name: str, branch: str) -> tuple[common_pb2.AgentRef, str, str]:
+    """Return the message that names a log, with the agent and the branch in it."""
+    check_text(namespace=namespace, agent=name, branch=branch)
+    ref = common_pb2.AgentRef(
+        namespace=namespace, agent=name, branch=branch if branch != MAIN else "", owner=owner_of(name)
+    )
+    return ref, ref.agent, ref.branch or MAIN
+
+
+_shared_reference = lru_cache(maxsize=REFERENCES_KEPT)(_reference)
+"""For programs that make an `Agent` for each call. Nothing may change these messages."""

@@ -17,7 +17,7 @@ from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
-from tallystick.agents.log_reader import PAGE
+from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
 from tallystick.errors import AlreadyExists, Reason

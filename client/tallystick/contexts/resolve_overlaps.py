@@ -18,7 +18,7 @@ from tallystick._model.json import JSONLike, split_pointer
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import FIRST_ATTEMPT_S
-from tallystick.agents.log_reader import PAGE
+from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.node_records import Edit, Overlap
 from tallystick.contexts.stored_context import StoredContext

@@ -11,7 +11,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
-from tallystick.agents.log_reader import PAGE
+from tallystick.agents.reads import PAGE
 from tallystick.contexts.node_records import (
     BlameLine,
     Compaction,

@@ -18,7 +18,7 @@ from tallystick._model.log import Appended, Consistency, DecidedMutation, Mutati
 from tallystick.errors import Compacted, NotFound, Reason, TallystickError
 
 if TYPE_CHECKING:
-    from tallystick.agents.log_reader import LogReader
+    from tallystick.agents.agent import Agent
 
 SEARCHED: Final = 1024
 """Number of the newest mutations in which an earlier attempt is looked for."""
@@ -44,7 +44,7 @@ class KeyedWrite:
         return [replace(each, id=self.id) for each in mutations]
 
     async def find(
-        self, agent: LogReader, timeout_s: float | None, refusal: TallystickError | None = None
+        self, agent: Agent, timeout_s: float | None, refusal: TallystickError | None = None
     ) -> Appended | None:
         """Return the append of an earlier attempt, or None.
 

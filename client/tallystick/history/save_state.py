@@ -26,7 +26,7 @@ from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import merge
 
 if TYPE_CHECKING:
-    from tallystick.agents.log_writer import LogWriter
+    from tallystick.agents.agent import Agent
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class StateSaver:
     """
 
     def __init__(
-        self, agent: LogWriter, keep: Callable[[JSON, JSON], JSON], redact: Callable[[bytes], bytes] | None = None
+        self, agent: Agent, keep: Callable[[JSON, JSON], JSON], redact: Callable[[bytes], bytes] | None = None
     ) -> None:
         self._agent = agent
         self._keep = keep

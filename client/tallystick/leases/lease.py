@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import Final, Self
 
@@ -25,12 +25,11 @@ from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.environment import SystemEnvironment
+from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.repeating import if_undecided
 from tallystick._watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
-from tallystick.leases.abandoned import AbandonedLease
-from tallystick.leases.blocked_loop import BlockedRenewal
-from tallystick.leases.watchdog import expected_to_block
+from tallystick.leases.watchdog import BlockedRenewal, expected_to_block
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
@@ -42,6 +41,9 @@ RENEWALS: Final = 3
 
 RELEASE_TIMEOUT_S: Final = 5.0
 """How long leaving the block tries to release the lease. After that, it expires by itself."""
+
+_LOOK_EVERY_S: Final = 0.1
+"""The interval at which a waiting client checks whether the holder of a lease in a folder is dead."""
 
 _PAUSE_S: Final = 0.05
 """Pause between a failed renewal and the next."""
@@ -318,7 +320,7 @@ class Lease:
                     raise
                 if self.seen_epoch == 0:
                     self.seen_epoch = request.seen_epoch = int(held.metadata["epoch"])
-                abandoned = AbandonedLease(self._calls, self._ref, held, self._actor)
+                abandoned = _AbandonedLease(self._calls, self._ref, held, self._actor)
                 if not await abandoned.release() and not await self._wait_free(deadline_s - clock(), abandoned):
                     raise
                 continue
@@ -334,7 +336,7 @@ class Lease:
         release = lease_pb2.ReleaseLeaseRequest(agent=self._ref, epoch=answer.lease.epoch, actor=self._actor)
         await self._calls.write(lambda node: node.leases.ReleaseLease, release, key="", timeout_s=None)
 
-    async def _wait_free(self, seconds: float, abandoned: AbandonedLease) -> bool:
+    async def _wait_free(self, seconds: float, abandoned: _AbandonedLease) -> bool:
         """Wait until the lease of another client has ended. Return False if it has not in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)), abandoned.watched():
@@ -387,3 +389,58 @@ class Lease:
                 return
             except TallystickError:  # no majority: retry while time is left
                 await asyncio.sleep(min(_PAUSE_S, self.remaining_s))
+
+
+async def describe_lease(read: PagedRead, ref: common_pb2.AgentRef) -> LeaseInfo:
+    """Return the lease of a log, with its holder."""
+    answer = await read.send(lambda node: node.leases.DescribeLease, lease_pb2.DescribeLeaseRequest(agent=ref))
+    return convert.lease_info(answer.lease)
+
+
+async def release_lease(
+    calls: Calls, ref: common_pb2.AgentRef, epoch: int, actor: str, timeout_s: float | None
+) -> LeaseInfo:
+    """End a lease by its epoch, whoever holds it."""
+    request = lease_pb2.ReleaseLeaseRequest(agent=ref, epoch=epoch, actor=actor)
+    answer = await calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=timeout_s)
+    calls.session.saw(answer.lease.revision)
+    return convert.lease_info(answer.lease)
+
+
+class _AbandonedLease:
+    """A lease that another program holds, or held when it was killed.
+
+    Only in the store of a folder can this machine know that the holder is dead, and release its lease at once.
+
+    Args:
+        held: the refusal that names its holder and its epoch.
+    """
+
+    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, held: Conflict, actor: str) -> None:
+        self._calls = calls
+        self._holder = held.metadata["holder"]
+        self._request = lease_pb2.ReleaseLeaseRequest(agent=ref, epoch=int(held.metadata["epoch"]), actor=actor)
+
+    async def release(self) -> bool:
+        """Release the lease if its holder is dead. Return whether it was released, or has ended meanwhile."""
+        if self._calls.holders is None or not self._calls.holders.is_dead(self._holder):
+            return False
+        with suppress(TallystickError):  # the next attempt to acquire the lease shows whether it has ended
+            await self._calls.write(lambda node: node.leases.ReleaseLease, self._request, key="", timeout_s=None)
+        return True
+
+    @asynccontextmanager
+    async def watched(self) -> AsyncGenerator[None, None]:
+        """Release the lease within the block as soon as its holder is dead."""
+        watching = asyncio.create_task(self._watch())
+        try:
+            yield
+        finally:
+            watching.cancel()
+            await asyncio.wait((watching,))
+
+    async def _watch(self) -> None:
+        while self._calls.holders is not None:
+            if await self.release():
+                return
+            await asyncio.sleep(_LOOK_EVERY_S)

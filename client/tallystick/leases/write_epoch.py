@@ -174,3 +174,18 @@ class WriteEpoch:
         """Mark the lease as lost after a node refused a write with its epoch."""
         if self._held is not None and self._held.epoch == epoch:
             self._held.lose()
+
+
+class BorrowedEpoch:
+    """The epoch of a lease that another client holds, for a forced edit, which does not wait for a pause.
+
+    Writes with it are accepted until that lease ends.
+    """
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.is_held = True
+
+    def lose(self) -> None:
+        """Mark the lease as ended, after a node refused a write."""
+        self.is_held = False

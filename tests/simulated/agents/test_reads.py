@@ -116,7 +116,7 @@ class TestWithAnyNode:
         run(scenario)
 
     def test_a_list_of_checkpoints_continues_over_pages(self, monkeypatch):
-        monkeypatch.setattr("tallystick.agents.checkpoint_search._PAGE", 3)
+        monkeypatch.setattr("tallystick.agents.checkpoints._PAGE", 3)
 
         async def scenario(_cluster, client):
             agent = client.agent("a")
@@ -294,7 +294,7 @@ def test_a_long_listing_lets_writes_pass_and_leaves_out_what_they_delete(monkeyp
     """A watch from the revision of a state misses no change, although the page was finished later."""
     monkeypatch.setattr("tallystick_node.storage.limits.REBUILT_AT_ONCE_BYTES", 2000)
     monkeypatch.setattr("tallystick_node.core.limits.PAGE_ITEMS", 4)
-    monkeypatch.setattr("tallystick.agents.state_list._PAGE", 4)
+    monkeypatch.setattr("tallystick.agents.reads.PAGE", 4)
 
     async def scenario(_cluster, client):
         for name in "abcdef":

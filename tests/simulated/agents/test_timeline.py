@@ -147,7 +147,7 @@ def test_the_range_is_cut_to_the_retained_mutations():
 
 
 def test_the_mutations_of_a_range(monkeypatch):
-    monkeypatch.setattr("tallystick.agents.log_reader.PAGE", 2)
+    monkeypatch.setattr("tallystick.agents.reads.PAGE", 2)
 
     async def scenario(_cluster, client):
         agent = client.agent("a")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tallystick import Conflict, Consistency, TallystickError, Unavailable, Undecided, ops
-from tallystick.agents.log_reader import LogReader
+from tallystick.agents.agent import Agent
 from tallystick.testing import (
     History,
     SimCluster,
@@ -92,10 +92,10 @@ def test_refused_undecided_cancelled_and_retried_appends():
 
 
 def test_the_checkers_notice_a_stale_read(monkeypatch):
-    read = LogReader._read
+    paged = Agent._paged
 
-    async def stale(self, request, _consistency, timeout_s):
-        return await read(self, request, Consistency.LOCAL, timeout_s)
+    def stale(self, _consistency, timeout_s):
+        return paged(self, Consistency.LOCAL, timeout_s)
 
     async def scenario(cluster, history):
         behind = cluster.others(await cluster.wait_for_leader())[0]
@@ -104,7 +104,7 @@ def test_the_checkers_notice_a_stale_read(monkeypatch):
         await cluster.wait_equal()
         cluster.partition([behind])
         await agent.append(ops.set("/n", 2))
-        monkeypatch.setattr(LogReader, "_read", stale)
+        monkeypatch.setattr(Agent, "_paged", stale)
         cluster.pause(*cluster.others(behind))
         assert (await agent.read()).state == {"n": 1}
 

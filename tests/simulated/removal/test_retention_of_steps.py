@@ -131,10 +131,10 @@ def test_a_late_retry_does_not_begin_a_removed_step_again() -> None:
         request = step_pb2.BeginStepRequest(
             agent=agent._ref, name=call_name(run, "draft", "0" * 16, 1), idempotency_key="k"
         )
-        await agent._write(lambda node: node.steps.BeginStep, request, None)
+        await agent._writer.send(lambda node: node.steps.BeginStep, request, None)
         await agent.step(ended_name(run), lambda: None)
         assert await retain(client, agent) == ["ended"]
         with pytest.raises(NotFound):
-            await agent._write(lambda node: node.steps.BeginStep, request, None)
+            await agent._writer.send(lambda node: node.steps.BeginStep, request, None)
 
     simulated(scenario)

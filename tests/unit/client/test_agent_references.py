@@ -2,12 +2,12 @@
 
 from tallystick._model.log import Consistency
 from tallystick._model.owned_names import owned
-from tallystick.agents.log_reader import LogReader
+from tallystick.agents.agent import Agent
 
 
 def test_equal_names_keep_their_own_owners():
     names = ("q", owned("q", "ann"), owned("q", "bob"), "q")
 
-    readers = [LogReader(None, namespace="demo", name=name, consistency=Consistency.LOCAL) for name in names]
+    agents = [Agent(None, namespace="demo", name=name, actor="", consistency=Consistency.LOCAL) for name in names]
 
-    assert [reader._ref.owner.agent for reader in readers] == ["", "ann", "bob", ""]
+    assert [agent._ref.owner.agent for agent in agents] == ["", "ann", "bob", ""]

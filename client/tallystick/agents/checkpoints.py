@@ -1,4 +1,7 @@
-"""List the checkpoints of a log that match a filter. From older nodes, all are listed and filtered here."""
+"""Create, read, list, pin and delete the checkpoints of a log.
+
+Older nodes cannot filter checkpoints, so all of them are listed, and the filter is applied here.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +11,98 @@ from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.json import ObjectLike, check_text, encode, pointer
-from tallystick._model.log import MAIN, Checkpoint
+from tallystick._model.log import (
+    Checkpoint,
+    Revision,
+)
+from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.selection import CheckpointFilter
+from tallystick.agents.reads import track_point
+from tallystick.agents.writes import Writer
 from tallystick.errors import Invalid
-from tallystick.v1 import reads_pb2, state_pb2
+from tallystick.v1 import common_pb2, reads_pb2, retention_pb2, state_pb2
 
 _PAGE: Final = 500
+
+
+async def create(
+    writer: Writer,
+    request: state_pb2.CheckpointRequest,
+    expected_seq: int | None,
+    idempotency_key: str | None,
+    timeout_s: float | None,
+) -> Checkpoint:
+    """Create a checkpoint at the end of the log. `request` comes from `writes.checkpoint_request`."""
+    request.agent.CopyFrom(writer.ref)
+    request.idempotency_key = writer.calls.key(idempotency_key)
+    if expected_seq is not None:
+        request.expected_seq = expected_seq
+    request.epoch, request.actor = writer.fence.epoch, writer.actor
+    answer = await writer.send(lambda node: node.state.Checkpoint, request, timeout_s)
+    writer.calls.session.saw(answer.checkpoint.revision)
+    return convert.checkpoint(answer.checkpoint)
+
+
+async def get(read: PagedRead, ref: common_pb2.AgentRef, name: str) -> Checkpoint:
+    """Return the checkpoint of this name."""
+    check_text(checkpoint=name)
+    answer = await read.send(
+        lambda node: node.state.GetCheckpoint, state_pb2.GetCheckpointRequest(agent=ref, name=name)
+    )
+    track_point(read, ref, answer.checkpoint.seq, answer.checkpoint.hash)
+    return convert.checkpoint(answer.checkpoint)
+
+
+async def list_all(read: PagedRead, ref: common_pb2.AgentRef) -> AsyncGenerator[Checkpoint, None]:
+    """Yield all checkpoints, oldest first."""
+    request = state_pb2.ListCheckpointsRequest(agent=ref, limit=_PAGE)
+    while True:
+        page = await read.send(lambda node: node.state.ListCheckpoints, request)
+        for message in page.checkpoints:
+            track_point(read, ref, message.seq, message.hash)
+            yield convert.checkpoint(message)
+        if not (page.more and page.checkpoints):
+            return
+        request.after_revision = page.checkpoints[-1].revision.position
+
+
+async def set_pinned(writer: Writer, checkpoint: str, timeout_s: float | None, *, is_pinned: bool) -> Revision:
+    """Pin or unpin a checkpoint."""
+    check_text(checkpoint=checkpoint)
+    request = retention_pb2.PinCheckpointRequest(
+        agent=writer.ref, name=checkpoint, is_pinned=is_pinned, actor=writer.actor
+    )
+    answer = await writer.calls.write(lambda node: node.retention.PinCheckpoint, request, key="", timeout_s=timeout_s)
+    writer.calls.session.saw(answer.revision)
+    return convert.revision(answer.revision)
+
+
+async def delete(
+    writer: Writer,
+    names: list[str],
+    expected_seq: int | None,
+    key: str | None,
+    timeout_s: float | None,
+    *,
+    missing_ok: bool,
+) -> retention_pb2.DeleteCheckpointsResponse:
+    """Delete checkpoints, all or none."""
+    for name in names:
+        check_text(checkpoint=name)
+    request = retention_pb2.DeleteCheckpointsRequest(
+        agent=writer.ref,
+        names=names,
+        missing_ok=missing_ok,
+        idempotency_key=writer.calls.key(key),
+        expected_seq=expected_seq,
+        epoch=writer.fence.epoch,
+        actor=writer.actor,
+    )
+    with needs_upgraded_nodes("deleting checkpoints"):
+        answer = await writer.send(lambda node: node.retention.DeleteCheckpoints, request, timeout_s)
+    writer.calls.session.saw(answer.revision)
+    return answer
 
 
 def conditions(where: ObjectLike) -> list[reads_pb2.MetadataCondition]:
@@ -55,7 +143,7 @@ class CheckpointSearch:
                 page = await self._page_of_older_node()
             found = page.checkpoints[: self._left]
             for message in found:
-                self._read.calls.observing.record_read(ref.agent, ref.branch or MAIN, message.seq, message.hash)
+                track_point(self._read, ref, message.seq, message.hash)
                 yield convert.checkpoint(message)
             if not page.HasField("rest"):
                 return
