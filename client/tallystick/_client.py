@@ -21,16 +21,15 @@ from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._node_status import read_any_status, read_status, read_statuses
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, parse_address
-from tallystick._rpc.endpoints import Endpoints
+from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, Endpoints, parse_address
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
-from tallystick._rpc.repeating import if_undecided
+from tallystick._rpc.retry import if_undecided
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
+from tallystick._rpc.watch import watch
 from tallystick._shield import shield
 from tallystick._store_keys import StoreKeys, store_keys_of
-from tallystick._watch import watch
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.overview import read_overview

@@ -8,8 +8,7 @@ import sys
 import pytest
 
 from tallystick._rpc import frames
-from tallystick._rpc.frames import FrameConnection, open_frames
-from tallystick._rpc.silence import is_silent_by
+from tallystick._rpc.frames import FrameConnection, is_silent_by, open_frames
 from tallystick_node.host import frame_server
 from tallystick_node.host.frame_server import FrameServer
 from tests.wait import until
@@ -228,7 +227,7 @@ def test_a_silent_machine_is_told_from_a_program_that_does_not_read(info, silent
 async def test_a_connection_to_a_silent_machine_ends(server, monkeypatch):
     here, there = await connect(server)
     here.connection.set_timeouts(0.2)
-    monkeypatch.setattr(frames, "is_silent", lambda _socket, silent_s: silent_s == 0.2)
+    monkeypatch.setattr(frames, "_is_silent", lambda _socket, silent_s: silent_s == 0.2)
     async with asyncio.timeout(20):
         assert await here.closed == "the other machine has not answered for 0.2 s"
         await there.closed

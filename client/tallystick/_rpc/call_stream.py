@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
@@ -22,8 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 import grpc
 
 from tallystick._rpc import call_limits as limits
-from tallystick._rpc.call_exchange import CallExchange
-from tallystick._rpc.call_frames import CallFrames
+from tallystick._rpc.frames import FrameConnection, open_frames
 from tallystick._rpc.token import Token
 from tallystick.v1 import calls_pb2
 
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     Stream = StreamStreamCall[calls_pb2.CallsRequest, calls_pb2.CallsResponse]
 
 PATH: Final = "/tallystick.v1.CallService/Calls"
+_DETAILS: Final = "grpc-status-details-bin"
+_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 Metadata = tuple[tuple[str, str], ...]
 RequestT = TypeVar("RequestT")
@@ -95,7 +97,7 @@ class MultiplexedChannel:
         single = self._channel.unary_unary(method, request_serializer, response_deserializer, **options)
         return _Method(self, method, single, request_serializer, response_deserializer)
 
-    def exchange_for(self, request: bytes, metadata: Metadata) -> CallExchange | None:
+    def exchange_for(self, request: bytes, metadata: Metadata) -> _CallExchange | None:
         """Return the connection for a request, opening it if necessary; None: use a separate gRPC call."""
         if len(request) > limits.REQUEST_BYTES or (metadata is not self._metadata and metadata != self._metadata):
             return None
@@ -173,10 +175,10 @@ class _CallStream:
         self.is_closing = False
         self._loop = asyncio.get_running_loop()
         self._has_outgoing = asyncio.Event()
-        self._exchange = CallExchange(self._has_outgoing.set)
+        self._exchange = _CallExchange(self._has_outgoing.set)
         self._frame_options = frames
         self._avoid_frames = avoid_frames
-        self._frames: CallFrames | None = None
+        self._frames: _CallFrames | None = None
         """Set once the connection is open."""
         self._opening: asyncio.Task[None] | None = None
         self._stream: Stream = method(None, metadata=metadata)
@@ -184,7 +186,7 @@ class _CallStream:
         self._reading = self._loop.create_task(self._read())
         self._idle_timer = self._loop.call_later(limits.IDLE_S, self._check_idle, 0)
 
-    def choose_exchange(self) -> CallExchange:
+    def choose_exchange(self) -> _CallExchange:
         """Return the connection for the next call. One of the first calls asks the node for a TCP connection."""
         if self._frames is not None:
             return self._frames.exchange
@@ -260,7 +262,7 @@ class _CallStream:
 
     async def _open_frames(self, options: FrameOptions, named: calls_pb2.FramesEndpoint) -> None:
         """Open the TCP connection, which then takes all new calls."""
-        frames = CallFrames(lambda: self._lose_frames(frames, opened_s))
+        frames = _CallFrames(lambda: self._lose_frames(frames, opened_s))
         opened_s = self._loop.time()
         if options.route is not None:
             named = calls_pb2.FramesEndpoint(address=options.route(named.address), ticket=named.ticket)
@@ -272,9 +274,246 @@ class _CallStream:
         if frames.is_open:  # it may have failed in the same pass of the event loop
             self._frames = frames
 
-    def _lose_frames(self, frames: CallFrames, opened_s: float) -> None:
+    def _lose_frames(self, frames: _CallFrames, opened_s: float) -> None:
         """End the stream with its TCP connection, since a new connection needs a ticket from a new stream."""
         if self._frames is frames and not self.is_closing:
             if self._loop.time() < opened_s + limits.FRAMES_STABLE_S:
                 self._avoid_frames()
             self.end()
+
+
+class _CallExchange:
+    """The running calls of a gRPC stream or a TCP connection, and the messages that carry them.
+
+    Each call ends with its answer, an `AioRpcError`, or the caller's cancellation.
+
+    Attributes:
+        waiting: the calls without an answer, by id.
+        last_id: id of the newest call.
+        outgoing: messages to send, oldest first.
+
+    Args:
+        on_outgoing: called when `outgoing` is no longer empty.
+        send_now: called when a message has enough calls for the node to begin with.
+    """
+
+    def __init__(self, on_outgoing: Callable[[], None], send_now: Callable[[], None] = lambda: None) -> None:
+        self.waiting: dict[int, asyncio.Future[bytes | None]] = {}
+        self.last_id = 0
+        self.outgoing: deque[calls_pb2.CallsRequest] = deque()
+        self._outgoing_bytes = 0
+        """Size of the newest message in `outgoing`."""
+        self._on_outgoing = on_outgoing
+        self._send_now = send_now
+        self._parts: dict[int, list[bytes]] = {}
+        self._ends_s: dict[int, float] = {}
+        """The deadlines of the calls in `waiting`."""
+        self._timer: asyncio.TimerHandle | None = None
+        """Runs at the earliest deadline, even if that call was answered. One timer costs less than many."""
+        self._loop = asyncio.get_running_loop()
+        self._is_over = False
+
+    async def call(self, path: str, request: bytes, timeout_s: float) -> bytes | None:
+        """Return the response, or None if the node does not support the service; then nothing happened.
+
+        Raises:
+            grpc.aio.AioRpcError: the call failed.
+        """
+        self.last_id += 1
+        call_id = self.last_id
+        future: asyncio.Future[bytes | None] = self._loop.create_future()
+        self.waiting[call_id] = future
+        message = self.next_message(len(request))
+        message.calls.add(id=call_id, method=path, request=request, timeout_ms=max(1, int(timeout_s * 1000)))
+        self._ends_s[call_id] = ends_s = self._loop.time() + timeout_s
+        if self._timer is None or ends_s < self._timer.when():
+            self._set_timer(ends_s)
+        try:
+            if len(message.calls) == limits.MESSAGE_CALLS:
+                self._send_now()
+            return await future
+        except asyncio.CancelledError:
+            self._abandon(call_id)
+            raise
+        finally:
+            del self._ends_s[call_id]
+
+    def next_message(self, size_bytes: int) -> calls_pb2.CallsRequest:
+        """Return the message for a request of this size: the newest one, or a new one if that is full."""
+        if not self.outgoing or self._outgoing_bytes + size_bytes > limits.CALLS_BYTES:
+            self.outgoing.append(calls_pb2.CallsRequest())
+            self._outgoing_bytes = 0
+            self._on_outgoing()
+        self._outgoing_bytes += size_bytes
+        return self.outgoing[-1]
+
+    def receive(self, message: calls_pb2.CallsResponse) -> None:
+        """Pass results to their callers."""
+        for result in message.results:
+            if result.more:
+                if result.id in self.waiting:
+                    self._parts.setdefault(result.id, []).append(result.response)
+                continue
+            future = self.waiting.pop(result.id, None)
+            parts = self._parts.pop(result.id, None) if self._parts else None
+            if future is None or future.done():
+                continue
+            if result.status:
+                code = _CODES.get(result.status, grpc.StatusCode.UNKNOWN)
+                future.set_exception(_error(code, result.message, result.status_details))
+            else:
+                future.set_result(b"".join((*parts, result.response)) if parts else result.response)
+
+    async def wait_answered(self) -> None:
+        """Wait until all calls are answered."""
+        while self.waiting:
+            await asyncio.wait(self.waiting.values())
+
+    def fail(self, details: str) -> None:
+        """Fail all calls as UNAVAILABLE: writes among them may have been applied."""
+        for future in self._end():
+            future.set_exception(_error(grpc.StatusCode.UNAVAILABLE, details))
+
+    def refuse(self) -> None:
+        """End all calls with None, since the node does not support the service."""
+        for future in self._end():
+            future.set_result(None)
+
+    def cancel(self) -> None:
+        """Cancel all calls."""
+        for future in self._end():
+            future.cancel()
+
+    def _end(self) -> list[asyncio.Future[bytes | None]]:
+        self._is_over = True
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self.waiting = self.waiting, {}
+        self._parts.clear()
+        return [future for future in waiting.values() if not future.done()]
+
+    def _abandon(self, call_id: int) -> None:
+        """Remove a call that was cancelled or has timed out, and notify the node."""
+        if self.waiting.pop(call_id, None) is not None and not self._is_over:
+            self._parts.pop(call_id, None)
+            self.next_message(0).cancelled.append(call_id)
+
+    def _set_timer(self, ends_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_at(ends_s, self._expire)
+
+    def _expire(self) -> None:
+        """Fail the calls whose deadline has passed."""
+        self._timer = None
+        now_s = self._loop.time()
+        for call_id, ends_s in sorted(self._ends_s.items(), key=lambda item: item[1]):
+            future = self.waiting.get(call_id) if ends_s <= now_s else None
+            if future is not None and not future.done():
+                self._abandon(call_id)
+                future.set_exception(_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
+        left = [ends_s for call_id, ends_s in self._ends_s.items() if call_id in self.waiting]
+        if left:
+            self._set_timer(min(left))
+
+
+class _CallFrames:
+    """A TCP or TLS connection for calls, whose ticket comes from a gRPC stream.
+
+    Calls may be made once `open` has returned.
+
+    Args:
+        on_closed: called once when the connection has ended; its calls have failed by then.
+    """
+
+    def __init__(self, on_closed: Callable[[], None]) -> None:
+        self.exchange = _CallExchange(self._schedule, self._send)
+        self._on_closed = on_closed
+        self._loop = asyncio.get_running_loop()
+        self._connection = FrameConnection(limits.FRAME_BYTES, self._accept, self._closed)
+        self._accepted: asyncio.Future[None] = self._loop.create_future()
+        self._is_scheduled = False
+        self._waiting_writable: asyncio.Task[None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether calls can be sent."""
+        return self._connection.is_open
+
+    async def open(self, endpoint: str, named: calls_pb2.FramesEndpoint, tls: ssl.SSLContext | None) -> None:
+        """Connect, and wait until the node has accepted the ticket, since another program may listen on that port.
+
+        Args:
+            endpoint: the address of the node's gRPC port. The certificate must be valid for its host.
+
+        Raises:
+            OSError: the node cannot be reached there.
+        """
+        host = _host(endpoint)
+        _, _, port = named.address.rpartition(":")
+        try:
+            async with asyncio.timeout(limits.FRAMES_OPEN_S):
+                await open_frames(
+                    self._connection,
+                    _host(named.address) or host,
+                    int(port),
+                    named.ticket,
+                    tls=tls,
+                    server_name=host,
+                    timeout_s=limits.FRAMES_OPEN_S,
+                )
+                await self._accepted
+        except BaseException:
+            self._accepted.cancel()
+            self._connection.abort("not opened in time")
+            raise
+
+    def close(self, details: str) -> None:
+        """End the connection. Its calls fail as UNAVAILABLE."""
+        self.exchange.fail(details)
+        self._connection.abort(details)
+
+    def _accept(self, _frame: bytes) -> None:
+        """Handle the first frame, which confirms the ticket."""
+        self._connection.receive = self._receive
+        if not self._accepted.done():
+            self._accepted.set_result(None)
+
+    def _receive(self, frame: bytes) -> None:
+        self.exchange.receive(calls_pb2.CallsResponse.FromString(frame))
+
+    def _closed(self, reason: str) -> None:
+        if not self._accepted.done():
+            self._accepted.set_exception(ConnectionAbortedError(reason))
+        self.exchange.fail(f"the connection for calls broke: {reason}")
+        self._on_closed()
+
+    def _schedule(self) -> None:
+        """Send the messages at the end of this pass of the event loop, together with later ones."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def _send(self) -> None:
+        outgoing = self.exchange.outgoing
+        while outgoing and not self._connection.is_full:
+            self._connection.send(outgoing.popleft().SerializeToString(), at_once=True)
+
+    def _flush(self) -> None:
+        self._send()
+        self._is_scheduled = bool(self.exchange.outgoing)
+        if self._is_scheduled:
+            self._waiting_writable = self._loop.create_task(self._flush_later())
+
+    async def _flush_later(self) -> None:
+        await self._connection.writable()
+        self._flush()
+
+
+def _error(code: grpc.StatusCode, message: str, status_details: bytes = b"") -> grpc.aio.AioRpcError:
+    trailing = grpc.aio.Metadata((_DETAILS, status_details)) if status_details else grpc.aio.Metadata()
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailing, details=message, debug_error_string=message)
+
+
+def _host(address: str) -> str:
+    return address.rpartition(":")[0].removeprefix("[").removesuffix("]")

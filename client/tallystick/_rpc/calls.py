@@ -1,6 +1,6 @@
 """Make calls to a cluster: choose a node, send, and retry until the deadline.
 
-The retry policy is in `retry`, the choice of nodes in `endpoints`.
+The retry policy is in `retry`, the choice of nodes in `endpoint`.
 
 - A call that is no longer awaited is cancelled. A `CancelledError` of the caller is always raised again.
 - For speed, no call creates a task, and no message is copied.
@@ -19,16 +19,14 @@ from tallystick._model.json import check_text
 from tallystick._model.log import Consistency, Mutation
 from tallystick._rpc.background import Background
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
-from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.endpoints import Endpoints
+from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment
-from tallystick._rpc.event_loop import ClientLoop
 from tallystick._rpc.keyed_locks import KeyedLocks
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
 from tallystick._store_keys import NO_KEYS
-from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Unavailable
+from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, Unavailable
 from tallystick.v1 import common_pb2
 
 if TYPE_CHECKING:
@@ -105,7 +103,8 @@ class Calls:
         self.guard: Guard | None = None
         self.store_keys = NO_KEYS
         self.closed = False
-        self._loop = ClientLoop()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop on which the connections were opened."""
         self._timeout_s = _positive(timeout_s)
         self._keys = 0
 
@@ -234,10 +233,21 @@ class Calls:
     def use_loop(self) -> None:
         """Drop the connections if the event loop on which they were opened has ended.
 
+        A program may call `asyncio.run` again and again with the same client.
+
         Raises:
             Refused: the client is in use on another event loop.
         """
-        if self._loop.has_changed():
+        loop, before = asyncio.get_running_loop(), self._loop
+        if loop is before:
+            return
+        if before is not None and not before.is_closed():
+            raise Refused(
+                "this client is in use on another event loop. Create a client for each loop, or use `tallystick.sync`, "
+                "whose client works in all threads"
+            )
+        self._loop = loop
+        if before is not None:
             self.background = Background()
             self.running_steps = KeyedLocks()
             for endpoint in self.endpoints.all():

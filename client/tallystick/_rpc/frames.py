@@ -13,11 +13,21 @@ import struct
 from collections.abc import Callable
 from typing import Final, cast
 
-from tallystick._rpc.silence import is_silent, set_keepalive
+from tallystick._system import TCP_KEEPIDLE, tcp_info
 
 _LENGTH: Final = struct.Struct("<I")
 _GATHERED_BYTES: Final = 256 * 1024
 """Frames of one pass of the event loop are sent together up to this size."""
+
+_INFO_BYTES: Final = 60
+_RETRANSMITS: Final = 2
+"""Position in `TCP_INFO` of the number of times that the oldest unacknowledged data was repeated."""
+_PROBES: Final = 3
+"""Position of the number of unanswered probes."""
+_LAST_ACK_MS: Final = struct.Struct("=56xI")
+"""Time since the last acknowledgement."""
+_UNANSWERED: Final = 2
+"""A single packet may be lost."""
 
 
 class FrameConnection(asyncio.Protocol):
@@ -108,7 +118,7 @@ class FrameConnection(asyncio.Protocol):
         if found is None:
             return
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        set_keepalive(found, silent_s)
+        _set_keepalive(found, silent_s)
         if self._silence_timer is not None:
             self._silence_timer.cancel()
         self._check_silence(found, silent_s)
@@ -116,7 +126,7 @@ class FrameConnection(asyncio.Protocol):
     def _check_silence(self, connection: socket.socket, silent_s: float) -> None:
         if not self.is_open:
             return
-        if is_silent(connection, silent_s):
+        if _is_silent(connection, silent_s):
             self.abort(f"the other machine has not answered for {silent_s:g} s")
             return
         loop = asyncio.get_running_loop()
@@ -218,3 +228,31 @@ async def open_frames(
 
 def _ignore(reason: str) -> None:
     del reason
+
+
+def is_silent_by(info: bytes, silent_s: float) -> bool:
+    """Return whether the other machine has not answered sent data for this long, by the value of `TCP_INFO`.
+
+    That is not the same as a program that does not read. TCP repeats unacknowledged data for many minutes before it
+    ends a connection. Its option `TCP_USER_TIMEOUT` is no help: it also ends connections to programs that read nothing
+    for that time, although their machine answers all probes.
+    """
+    if len(info) < _INFO_BYTES or max(info[_RETRANSMITS], info[_PROBES]) < _UNANSWERED:
+        return False
+    (last_ack_ms,) = _LAST_ACK_MS.unpack_from(info)
+    return int(last_ack_ms) >= silent_s * 1000
+
+
+def _set_keepalive(connection: socket.socket, silent_s: float) -> None:
+    """Have the system end an idle connection after its other machine has not answered for this long."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    third_s = max(1, round(silent_s / 3))
+    for name, value in ((TCP_KEEPIDLE, third_s), ("TCP_KEEPINTVL", third_s), ("TCP_KEEPCNT", 2)):
+        option = getattr(socket, name, None)
+        if option is not None:
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def _is_silent(connection: socket.socket, silent_s: float) -> bool:
+    """Return `is_silent_by` for a connection. It is always False except on Linux."""
+    return is_silent_by(tcp_info(connection, _INFO_BYTES), silent_s)

@@ -14,7 +14,7 @@ from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.retry import Retry
-from tallystick._rpc.watch_stream import read_watch
+from tallystick._rpc.watch import read_watch
 from tallystick.causality.read_tracker import CONTEXTS_CARRIED, LOGS_CARRIED
 from tallystick.errors import Denied, Invalid, Reason
 from tallystick.v1 import causality_pb2

@@ -15,7 +15,7 @@ from tallystick._rpc.call_limits import CUT_OFF_S
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S
-from tallystick._rpc.watch_stream import ask_for_contact, find_node_with_leader
+from tallystick._rpc.watch import ask_for_contact, find_node_with_leader
 
 CHECK_EVERY_S: Final = 4.0
 """Interval at which a client checks a node at which it has contexts open."""

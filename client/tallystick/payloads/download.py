@@ -17,7 +17,7 @@ from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure
-from tallystick._rpc.watch_stream import stream_errors
+from tallystick._rpc.watch import stream_errors
 from tallystick.errors import Corrupt, Unavailable
 from tallystick.payloads.manifest import Chunk
 from tallystick.v1 import payload_pb2

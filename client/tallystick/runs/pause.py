@@ -30,7 +30,7 @@ from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import PAUSES, LeaseChange, LeaseInfo
 from tallystick._model.log import MAIN, Consistency
 from tallystick._rpc.calls import Calls
-from tallystick._watch import watch
+from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, Lease
 from tallystick.leases.pause_gate import PauseGate

@@ -22,7 +22,7 @@ from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._rpc.calls import Calls
-from tallystick._watch import current_revision, watch
+from tallystick._rpc.watch import current_revision, watch
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.runs.question import QUESTION_BYTES, Question, check_answer
 from tallystick.v1 import state_pb2
