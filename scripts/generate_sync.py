@@ -86,7 +86,7 @@ CALLED_HERE: Final = {
     ("Payloads", "save"): ("progress",),
 }
 """Methods that call what the caller hands in, on the caller's own thread, and the parameters that those are."""
-BY_HAND: Final = {("Agent", "run"): ("run_sync", "tallystick._sync_run")}
+BY_HAND: Final = {("Agent", "run"): ("run_sync", "tallystick._blocking.run")}
 """Methods whose twin is a function, with its module: it gets the twin, the portal and the inner object first."""
 PLAIN: Final = {("Agent", "run"): ("Awaitable[ResultT]", "ResultT")}
 """What a signature says of functions that are coroutine functions for the asyncio client alone, and in the twin."""
@@ -292,8 +292,8 @@ def _imports(modules: dict[str, ast.Module], used: set[str]) -> str:
     sources = {
         "Self": "typing",
         "TracebackType": "types",
-        "Portal": "tallystick._sync_portal",
-        "SyncIterator": "tallystick._sync_portal",
+        "Portal": "tallystick._blocking.portal",
+        "SyncIterator": "tallystick._blocking.portal",
         **dict(BY_HAND.values()),
     }
     for name, module in modules.items():

@@ -44,7 +44,7 @@ from tallystick.errors import (
 if TYPE_CHECKING:
     from tallystick import contexts, history, ops, schemas, secrets, steps, sync
     from tallystick._client import Client, connect
-    from tallystick._members import Members
+    from tallystick._cluster.members import Members
     from tallystick._model.causality import (
         CausalRelation,
         ChangedContext,
@@ -153,7 +153,7 @@ if TYPE_CHECKING:
 _SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "secrets", "steps", "sync"})
 _NAMES: Final = {
     "_client": ("Client", "connect"),
-    "_members": ("Members",),
+    "_cluster.members": ("Members",),
     "access": ("Access", "AccessRules", "Caller"),
     "_model.cursor": ("Cursor",),
     "_model.events": (

@@ -8,10 +8,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
-from tallystick._agent_list import list_agents, list_leases, list_namespaces
-from tallystick._extras import install_advice
+from tallystick._cluster.listings import list_agents, list_leases, list_namespaces
+from tallystick._cluster.members import Members
+from tallystick._cluster.status import read_any_status, read_status, read_statuses
+from tallystick._encryption.store_keys import StoreKeys, store_keys_of
 from tallystick._folder.files import folder_from
-from tallystick._members import Members
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSONLike, check_text
@@ -19,7 +20,6 @@ from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedS
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
-from tallystick._node_status import read_any_status, read_status, read_statuses
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, Endpoints, parse_address
 from tallystick._rpc.environment import Environment, SystemEnvironment
@@ -28,8 +28,8 @@ from tallystick._rpc.retry import if_undecided
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
 from tallystick._rpc.watch import watch
-from tallystick._shield import shield
-from tallystick._store_keys import StoreKeys, store_keys_of
+from tallystick._util.extras import install_advice
+from tallystick._util.shield import shield
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.overview import read_overview

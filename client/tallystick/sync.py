@@ -35,8 +35,10 @@ from types import TracebackType
 from typing import Any, Literal, Self, overload
 
 from tallystick import _client
+from tallystick._blocking.portal import Portal, SyncIterator
+from tallystick._blocking.run import run_sync
 from tallystick._client import DEFAULT_TIMEOUT_S, STATUS_TIMEOUT_S, Client
-from tallystick._members import Members
+from tallystick._cluster.members import Members
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import Event, ForkedEvent
@@ -59,8 +61,6 @@ from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subjec
 from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
 from tallystick._rpc.tls import TLS
-from tallystick._sync_portal import Portal, SyncIterator
-from tallystick._sync_run import run_sync
 from tallystick.access import Access, AccessRules, Caller
 from tallystick.agents.agent import DEFAULT_TAIL, Agent, ResultT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend

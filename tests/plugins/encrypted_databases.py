@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick import _sqlcipher
+from tallystick._encryption import sqlcipher as _sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
 from tallystick_node.storage.encryption.database_keys import encrypted_databases, key_for_salt, keys_for, raw_key
 

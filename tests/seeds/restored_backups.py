@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick import Client, Revision, ops
-from tallystick._backup import stream_backup
+from tallystick._cluster.backup import stream_backup
 from tallystick._model.json import JSON
 from tallystick.errors import Compacted, NotFound, TallystickError
 from tallystick.v1 import context_pb2

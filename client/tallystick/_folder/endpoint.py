@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, wrong_key
 from tallystick._folder.files import (
     CLIENTS_NAME,
     NODE_NAME,
@@ -29,7 +30,6 @@ from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.environment import Environment
 from tallystick._rpc.retry import SILENT_FOLDER, Failure
-from tallystick._store_keys import NO_KEYS, StoreKeys, wrong_key
 from tallystick.errors import Denied, Reason, TallystickError, Unavailable
 
 _POLL_S: Final = 0.005

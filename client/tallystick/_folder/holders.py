@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tallystick._folder.files import HOLDERS_NAME, prepare_folder, refused
 from tallystick._folder.lock_file import LockFile
-from tallystick._system import is_byte_free, lock_byte
+from tallystick._os.system import is_byte_free, lock_byte
 
 
 class HolderLocks:

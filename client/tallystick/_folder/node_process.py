@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tallystick._store_keys import NO_KEYS, StoreKeys
+from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick.errors import Reason, TallystickError, Unavailable, error_for
 
 MODULE: Final = "tallystick_node.folder"

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import TallystickError
 
 T = TypeVar("T")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import grpc
 
+from tallystick._encryption.store_keys import NO_KEYS
 from tallystick._model.convert import READS
 from tallystick._model.json import check_text
 from tallystick._model.log import Consistency, Mutation
@@ -25,7 +26,6 @@ from tallystick._rpc.keyed_locks import KeyedLocks
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
-from tallystick._store_keys import NO_KEYS
 from tallystick.errors import Invalid, NoLeader, Overloaded, Reason, Refused, Unavailable
 from tallystick.v1 import common_pb2
 

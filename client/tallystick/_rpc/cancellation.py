@@ -15,7 +15,7 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 
 T = TypeVar("T")
 

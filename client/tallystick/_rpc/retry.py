@@ -24,8 +24,8 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
-from tallystick._printable import size
 from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
+from tallystick._util.printable import size
 from tallystick.errors import (
     ERROR_DOMAIN,
     Corrupt,

@@ -24,7 +24,7 @@ from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import (
     Corrupt,
     Denied,

@@ -13,7 +13,7 @@ from typing import Final
 
 import orjson
 
-from tallystick._agent_list import is_listed
+from tallystick._cluster.listings import is_listed
 from tallystick._model import convert
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
 from tallystick._model.listings import NamedState

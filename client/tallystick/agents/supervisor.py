@@ -27,9 +27,9 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self, TypeAlias, cast
 
+from tallystick._os.system import on_signals
 from tallystick._rpc.environment import Environment
-from tallystick._signatures import signature
-from tallystick._system import on_signals
+from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, Lease
 

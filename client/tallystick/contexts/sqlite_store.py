@@ -21,11 +21,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
 
-from tallystick._private_files import make_private_folder
-from tallystick._shield import shield
-from tallystick._store_file import StoreFile
-from tallystick._store_keys import NO_KEYS, StoreKeys
-from tallystick._system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
+from tallystick._encryption.store_file import StoreFile
+from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
+from tallystick._os.private_files import make_private_folder
+from tallystick._os.system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
+from tallystick._util.shield import shield
 from tallystick.contexts.changes import Change, ChangeKind
 from tallystick.contexts.edit_rows import AckLevel, RefusedRow, Row, StoredReplica
 from tallystick.contexts.limits import BACKLOG_BYTES, LOG_BYTES, LOG_UPDATES

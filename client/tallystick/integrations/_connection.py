@@ -18,9 +18,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
-from tallystick._caller_thread import running_loop
+from tallystick._blocking.caller_thread import running_loop
+from tallystick._blocking.portal import Portal
 from tallystick._client import Client, connect
-from tallystick._sync_portal import Portal
 from tallystick.errors import Invalid
 from tallystick.sync import SyncClient
 

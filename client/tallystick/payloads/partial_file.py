@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from tallystick._system import OPEN_OR_CREATE, sync_file, sync_folder
+from tallystick._os.system import OPEN_OR_CREATE, sync_file, sync_folder
 from tallystick.payloads.manifest import Chunk
 
 _ID_CHARS: Final = 16

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from types import FunctionType
 from typing import Final
 
-from tallystick import _signatures
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._util import signatures as _signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.leases.watchdog import renewed_for
 from tallystick.runs import pitfalls

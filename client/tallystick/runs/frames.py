@@ -17,7 +17,7 @@ from types import FrameType, TracebackType
 from typing import Final, TypeVar
 
 import tallystick
-from tallystick._caller_thread import running_loop
+from tallystick._blocking.caller_thread import running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import TallystickError
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 import orjson
 
 from tallystick._model.json import JSON, PayloadRef
-from tallystick._signatures import field_annotations
+from tallystick._util.signatures import field_annotations
 from tallystick.errors import Invalid
 
 _COLLECTIONS: Final[Mapping[object, type]] = {

@@ -15,7 +15,7 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
 
 from tallystick import ops
-from tallystick._agent_list import agent_pages
+from tallystick._cluster.listings import agent_pages
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, encode
 from tallystick._model.listings import QUESTIONS

@@ -18,7 +18,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias, cast
 
-from tallystick._caller_thread import Submit, run_with_callbacks, running_loop
+from tallystick._blocking.caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation

@@ -24,7 +24,7 @@ import orjson
 from tallystick._model.binary import START_UTF8
 from tallystick._model.json import JSON, MAX_DEPTH, PayloadRef, decode, dumps, encode
 from tallystick._model.secret import Secret
-from tallystick._signatures import annotation
+from tallystick._util.signatures import annotation
 from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import same
 from tallystick.runs.from_json import FromJson

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tallystick._private_files import make_private_folder, open_private
-from tallystick._system import sync_file, sync_folder
+from tallystick._os.private_files import make_private_folder, open_private
+from tallystick._os.system import sync_file, sync_folder
 from tallystick.secrets.limits import SUBJECT_CACHE_S
 from tallystick.secrets.subject_keys import Record, SubjectKeys
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 from http import HTTPStatus
 from pathlib import Path
 
-from tallystick._key_services import VAULT_PATH, ServiceDownError, ServiceRefusedError, VaultAnswer, VaultService
+from tallystick._encryption.key_services import (
+    VAULT_PATH,
+    ServiceDownError,
+    ServiceRefusedError,
+    VaultAnswer,
+    VaultService,
+)
 from tallystick._rpc.token import TokenLike
 from tallystick.errors import Denied, Invalid, Reason, TallystickError, Unavailable
 from tallystick.secrets.limits import SUBJECT_CACHE_S

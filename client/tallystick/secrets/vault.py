@@ -44,7 +44,7 @@ class Vault(SecretSource):
         namespace: str | None = None,
         cache_s: float = CACHE_S,
     ) -> None:
-        from tallystick._key_services import VaultService
+        from tallystick._encryption.key_services import VaultService
 
         self._allow = AllowList(allow, example="kv/crm")
         self._mount = mount.strip("/") if mount else None

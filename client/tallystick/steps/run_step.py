@@ -24,7 +24,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.background import Background
-from tallystick._signatures import signature
+from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.steps.change import StepChange, nodes_too_old
 from tallystick.steps.steps import BegunStep, Steps

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
-from tallystick._agent_list import list_agents
+from tallystick._cluster.listings import list_agents
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
 from tallystick._model.owned_names import owner_of, prefix_of_questions

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
-from tallystick._signatures import signature
+from tallystick._util.signatures import signature
 from tallystick.testing.fault import LEADER, Fault
 from tallystick.testing.local_cluster import LocalCluster
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final, overload
 
 from tallystick._client import Client
-from tallystick._members import Members
+from tallystick._cluster.members import Members
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Conflict, TallystickError, Unavailable

@@ -17,7 +17,7 @@ from typing import Final, Self
 
 import tallystick
 from tallystick import TLS, Client, Consistency, NodeStatus
-from tallystick._forking import prepare
+from tallystick._os.forking import prepare
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import leader_of
 from tallystick.testing.network import LocalNetwork

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import TypeVar
 
-from tallystick._sync_portal import Portal
+from tallystick._blocking.portal import Portal
 from tallystick.errors import Reason, Unavailable
 
 T = TypeVar("T")

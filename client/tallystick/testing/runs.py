@@ -15,8 +15,8 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
+from tallystick._blocking.portal import Portal
 from tallystick._model.json import JSON, JSONLike, decode, encode
-from tallystick._sync_portal import Portal
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.calls import check_not_generator, is_async

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar, cast
 
 from tallystick import Client, Consistency, Reason, TallystickError
-from tallystick._sync_portal import Portal
+from tallystick._blocking.portal import Portal
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.node_process import LocalClusterError
 from tallystick.testing.sync_cluster import SyncLocalCluster

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import tallystick
 from tallystick import Consistency, NodeStatus
-from tallystick._sync_portal import Portal
+from tallystick._blocking.portal import Portal
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.local_processes import START_S, TIMEOUT_S
 from tallystick.testing.network import CLIENTS

@@ -16,7 +16,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from tallystick._pem import load_pem
+from tallystick._encryption.pem import load_pem
 from tallystick._rpc.call_limits import FRAME_BYTES
 from tallystick._rpc.frames import FrameConnection
 from tallystick.v1 import calls_pb2, calls_pb2_grpc

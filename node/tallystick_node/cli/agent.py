@@ -16,7 +16,7 @@ from rich.text import Text
 import tallystick
 from tallystick import Compacted, DecidedMutation, MutationEvent
 from tallystick._model.overview import Activity
-from tallystick._printable import one_line, printable
+from tallystick._util.printable import one_line, printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.activities import list_by_activity, read_errors, with_errors
 from tallystick_node.cli.branches import branch_option, delete_branch, fork, fork_team, list_branches

@@ -17,10 +17,10 @@ from typing import IO
 import click
 
 from tallystick import Revision
-from tallystick._backup import stream_backup
-from tallystick._printable import one_line
-from tallystick._private_files import open_private
-from tallystick._system import sync_file
+from tallystick._cluster.backup import stream_backup
+from tallystick._os.private_files import open_private
+from tallystick._os.system import sync_file
+from tallystick._util.printable import one_line
 from tallystick.errors import NoLeader, Reason, Unavailable
 from tallystick_node.backups.file import BackupInfo, read_info, unpack
 from tallystick_node.backups.keys import source_keys

@@ -8,7 +8,7 @@ from datetime import datetime
 import click
 
 from tallystick import BranchInfo, Consistency
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

@@ -11,7 +11,7 @@ from contextlib import aclosing
 import click
 
 from tallystick import Changes, Comparison, LogPoint, Observed, ObservedLog
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.output import cell, clock, console, table, write_json
 

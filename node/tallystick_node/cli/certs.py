@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from tallystick._pem import read_pem
+from tallystick._encryption.pem import read_pem
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.parsers import read_node_id
 

@@ -9,7 +9,7 @@ import click
 from rich.text import Text
 
 from tallystick import Checkpoint
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

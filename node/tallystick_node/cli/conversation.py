@@ -9,7 +9,7 @@ import click
 from rich.text import Text
 
 from tallystick import Invalid, Snapshot, TallystickError
-from tallystick._printable import one_line, printable
+from tallystick._util.printable import one_line, printable
 from tallystick.integrations._conversations import MESSAGES, Conversation, conversation_of
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

@@ -16,7 +16,7 @@ import click
 from rich.text import Text
 
 import tallystick
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick_node.cli import child_nodes
 from tallystick_node.cli.child_nodes import ChildNode, LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick.history.export import export, is_cluster_encrypted
 from tallystick.history.export_format import Sign
 from tallystick_node.cli.branches import branch_option

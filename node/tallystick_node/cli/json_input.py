@@ -8,7 +8,7 @@ import orjson
 
 from tallystick import JSON
 from tallystick._model.binary import from_stored
-from tallystick._printable import size
+from tallystick._util.printable import size
 from tallystick.errors import Invalid
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.text_files import decode_text

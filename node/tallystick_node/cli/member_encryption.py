@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 import tallystick
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError, ExitCode
 

@@ -18,8 +18,8 @@ from rich.table import Table
 from rich.text import Text
 
 from tallystick._model.json import dumps
-from tallystick._printable import one_line
-from tallystick._printable import size as size
+from tallystick._util.printable import one_line
+from tallystick._util.printable import size as size
 from tallystick_node.cli.units import UNIT_SECONDS
 
 _PIPE_WIDTH = 200

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 
 from tallystick import JSON, Client, Invalid, Question
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick.runs.question import check_answer
 from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options

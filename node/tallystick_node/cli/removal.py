@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

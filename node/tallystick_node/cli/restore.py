@@ -12,7 +12,7 @@ from typing import Final
 import click
 
 from tallystick import Revision
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick_node.access.rules import Mode
 from tallystick_node.backups.access import KeptAccess
 from tallystick_node.backups.restore import Restored, RestoreId

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from tallystick._store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
+from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
 from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError, restore_keys
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.keys.file_keys import store_key, with_store_keys

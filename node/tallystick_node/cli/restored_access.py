@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.backups.access import RestoredAccess
 from tallystick_node.cli.output import pluralize
 

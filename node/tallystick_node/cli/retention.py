@@ -10,7 +10,7 @@ import click
 from rich.text import Text
 
 from tallystick import RetainedLog, RetentionInfo, RetentionPlan, RetentionPolicy
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import cell, clock, console, pluralize, size, table, write_json

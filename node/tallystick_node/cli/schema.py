@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.text import Text
 
 from tallystick import JSON, Schema
-from tallystick._printable import one_line, printable
+from tallystick._util.printable import one_line, printable
 from tallystick.errors import TallystickError
 from tallystick.schemas import Compatibility, MigrationReport, SchemaCheck
 from tallystick.schemas.registry import AnySchema

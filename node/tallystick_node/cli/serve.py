@@ -14,7 +14,7 @@ from typing import Final
 import click
 import uvloop
 
-from tallystick._extras import install_advice
+from tallystick._util.extras import install_advice
 from tallystick_node.cli import logs
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.grpc_log import log_grpc_messages

@@ -10,7 +10,7 @@ from typing import TypedDict, TypeVar
 import click
 
 from tallystick import JSON, NamedState
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

@@ -15,7 +15,7 @@ from rich.text import Text
 import tallystick
 from tallystick import ContextsStatus, EndpointStatus, NodeStatus, Reason, Role
 from tallystick._folder.files import folder_from
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick.errors import REASONS, Unavailable
 from tallystick_node.cli.cluster_views import disagreement
 from tallystick_node.cli.connection import Connection, connection_options

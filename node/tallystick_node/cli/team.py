@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 
 from tallystick import TeamCheckpoint, Transacted
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import MAIN
 from tallystick_node.cli.confirm import YES, confirm

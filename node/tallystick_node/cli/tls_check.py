@@ -11,7 +11,7 @@ import ssl
 from typing import Final
 
 import tallystick
-from tallystick._pem import load_pem
+from tallystick._encryption.pem import load_pem
 from tallystick_node.config.parsers import split_address
 
 _TIMEOUT_S: Final = 2.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tallystick._pem import is_encrypted, read_pem
+from tallystick._encryption.pem import is_encrypted, read_pem
 from tallystick_node.config.values import ConfigError, TLSConfig
 
 if TYPE_CHECKING:

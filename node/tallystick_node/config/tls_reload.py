@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import grpc
 
-from tallystick._pem import read_pem
+from tallystick._encryption.pem import read_pem
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import Reason, TallystickError, Unavailable
 
 

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
-from tallystick._printable import printable
-from tallystick._printable import size as size
+from tallystick._util.printable import printable
+from tallystick._util.printable import size as size
 from tallystick_node.console import limits
 
 _RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
+from tallystick._encryption.store_keys import StoreKeys
 from tallystick._folder.files import DATA_NAME
-from tallystick._store_keys import StoreKeys
 from tallystick_node.storage.encryption.conversion import decrypt_folder
 from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
 from tallystick_node.storage.encryption.folder import check_unchanged, find_keyring, open_keyring

@@ -17,6 +17,7 @@ from typing import Final
 
 import uvloop
 
+from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick._folder.files import (
     CLIENTS_NAME,
     DATA_NAME,
@@ -28,7 +29,6 @@ from tallystick._folder.files import (
 )
 from tallystick._folder.limits import LOG_BYTES, RENEW_S, SILENT_S
 from tallystick._folder.lock_file import LockFile
-from tallystick._store_keys import NO_KEYS, StoreKeys
 from tallystick.errors import Reason, Unavailable
 from tallystick_node.config.values import Member, NodeConfig
 from tallystick_node.folder.keys import check_encrypted, decrypt_if_asked, master_keys

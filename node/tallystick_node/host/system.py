@@ -1,4 +1,4 @@
-"""All that the node does differently on Linux and macOS. Syncs are in `tallystick._system`, as the client has them."""
+"""All that the node does differently on Linux and macOS. Syncs are in `tallystick._os.system`, as the client has them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tallystick._system import IS_LINUX
+from tallystick._os.system import IS_LINUX
 
 UNREADABLE: Final = frozenset(
     {errno.EIO, errno.EBADMSG, errno.ENODATA, errno.EILSEQ, *([errno.EUCLEAN] if IS_LINUX else [])}

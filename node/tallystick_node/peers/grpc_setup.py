@@ -19,7 +19,7 @@ from typing import Final, TypeAlias, cast
 
 import grpc
 
-from tallystick._pem import load_pem, read_pem
+from tallystick._encryption.pem import load_pem, read_pem
 from tallystick._rpc.channels import ReplaceableChannel
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.host.interface import Host

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 
-from tallystick._pem import read_pem
+from tallystick._encryption.pem import read_pem
 from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import ConfigError, TLSConfig

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 import grpc
 
 from tallystick._rpc.cancellation import raise_if_cancelled
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import Refusal

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick_node.storage.encryption.data_keys import FileKey
 from tallystick_node.storage.encryption.database_keys import keys_for
 from tallystick_node.storage.encryption.databases import database_key

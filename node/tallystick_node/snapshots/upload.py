@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 
 import grpc
 
-from tallystick._extras import install_advice
+from tallystick._util.extras import install_advice
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
 from tallystick_node.peers.admission import Admission
 from tallystick_node.peers.counters import Refusal, SnapshotCounters

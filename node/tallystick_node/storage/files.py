@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
-from tallystick._system import sync_data, sync_folder
+from tallystick._os.system import sync_data, sync_folder
 from tallystick_node.host.system import drop_cached
 from tallystick_node.storage.errors import DiskFullError
 

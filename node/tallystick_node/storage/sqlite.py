@@ -17,9 +17,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from tallystick import _sqlcipher
-from tallystick._private_files import make_private
-from tallystick._system import SQLITE_FULL_SYNC
+from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._os.private_files import make_private
+from tallystick._os.system import SQLITE_FULL_SYNC
 from tallystick_node.storage.disk_failures import disk_error
 from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, DiskFullError

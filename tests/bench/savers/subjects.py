@@ -15,7 +15,7 @@ import psutil
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 
-from tallystick._sync_portal import Portal
+from tallystick._blocking.portal import Portal
 from tallystick.testing import SyncLocalCluster
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.proxy import Proxy

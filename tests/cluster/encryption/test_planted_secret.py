@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from tallystick import RetentionPolicy, TallystickError, ops
-from tallystick._keys import parse_key
+from tallystick._encryption.keys import parse_key
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
 from tallystick_node.storage.encryption.folder import find_keyring

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tallystick import Client, Reason, Revision, ops
-from tallystick._backup import stream_backup
+from tallystick._cluster.backup import stream_backup
 from tallystick.errors import Overloaded, TallystickError, Unavailable
 from tallystick.testing import SimCluster
 from tallystick_node.backups.limits import BACKUP_STALL_S

@@ -9,7 +9,7 @@ from contextlib import aclosing
 import pytest
 
 from tallystick import Reason, RetentionPolicy, ops
-from tallystick._backup import stream_backup
+from tallystick._cluster.backup import stream_backup
 from tallystick.testing import SimCluster
 from tallystick.v1.payload_pb2 import PutChunksRequest
 from tallystick_node.config.values import ArchiveSetting

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import pytest
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick.schemas import Upcaster
 from tallystick_node.cli import json_input
 from tallystick_node.cli.edit import _from_file

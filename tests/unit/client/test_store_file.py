@@ -17,11 +17,12 @@ from types import SimpleNamespace
 import pytest
 
 import tallystick
-from tallystick import _sqlcipher, ops
-from tallystick._keys import new_key_text
+from tallystick import ops
+from tallystick._encryption import sqlcipher
+from tallystick._encryption.keys import new_key_text
+from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, store_keys_of
 from tallystick._model.log import Mutation
-from tallystick._store_keys import NO_KEYS, StoreKeys, store_keys_of
-from tallystick._system import lock_file
+from tallystick._os.system import lock_file
 from tallystick.contexts import sqlite_store
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.errors import Conflict, Corrupt, Denied, Invalid, Overloaded, Reason
@@ -36,10 +37,10 @@ OPEN = """
 import os, sys
 from pathlib import Path
 from tallystick import _sqlcipher
-from tallystick._store_keys import StoreKeys
+from tallystick._encryption.store_keys import StoreKeys
 from tallystick.outbox.storage import OutboxStorage
-convert = _sqlcipher.convert
-_sqlcipher.convert = lambda *given: convert(*given[:3], lambda step: os._exit(9) if step == sys.argv[2] else given[3](step))
+convert = sqlcipher.convert
+sqlcipher.convert = lambda *given: convert(*given[:3], lambda step: os._exit(9) if step == sys.argv[2] else given[3](step))
 box = OutboxStorage(Path(sys.argv[1]), "owner", StoreKeys.decode(sys.stdin.buffer.read()))
 box.open(b"id")
 """  # noqa: E501
@@ -127,7 +128,7 @@ def test_an_outbox_that_another_program_has_open_is_not_converted(tmp_path):
             check=False,
         )
     assert b"Conflict" in done.stderr
-    assert _sqlcipher.read_salt(tmp_path / "box") == _sqlcipher.PLAIN_START
+    assert sqlcipher.read_salt(tmp_path / "box") == sqlcipher.PLAIN_START
 
 
 def test_the_copy_of_a_program_that_converts_the_file_is_left_alone(tmp_path):
@@ -143,7 +144,7 @@ def test_the_copy_of_a_program_that_converts_the_file_is_left_alone(tmp_path):
 
 def test_other_programs_are_kept_out_until_the_copy_replaces_the_file(tmp_path, monkeypatch):
     path, _ = killed_outbox(tmp_path, NO_KEYS)
-    replace, seen = _sqlcipher.replace, []
+    replace, seen = sqlcipher.replace, []
 
     def look(*given):
         seen.append(is_locked(path))
@@ -151,7 +152,7 @@ def test_other_programs_are_kept_out_until_the_copy_replaces_the_file(tmp_path, 
             opened(path, StoreKeys(A))
         replace(*given)
 
-    monkeypatch.setattr(_sqlcipher, "replace", look)
+    monkeypatch.setattr(sqlcipher, "replace", look)
     with opened(path, StoreKeys(A)):
         assert seen == [1]
 
@@ -182,7 +183,7 @@ def test_plain_stores_and_sqlite3_work_beside_an_encrypted_store(tmp_path):
         with closing(sqlite3.connect(tmp_path / "own")) as own:
             assert own.execute("PRAGMA cipher_version").fetchall() == []
         assert is_locked(tmp_path / "a")
-    assert _sqlcipher.read_salt(tmp_path / "b") == _sqlcipher.PLAIN_START
+    assert sqlcipher.read_salt(tmp_path / "b") == sqlcipher.PLAIN_START
 
 
 async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_path, monkeypatch):
@@ -195,7 +196,7 @@ async def test_a_converted_context_keeps_its_writer_ids_but_a_copy_does_not(tmp_
     former = sqlite_store._file_identity(tmp_path / "plan")
 
     def is_new(path):
-        return _sqlcipher.read_salt(path) != _sqlcipher.PLAIN_START
+        return sqlcipher.read_salt(path) != sqlcipher.PLAIN_START
 
     for name, expected in (("plan", (2, "first")), ("copy", (0, "second"))):
         if name == "copy":  # its converted file gets the former inode of the original

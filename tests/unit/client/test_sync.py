@@ -22,7 +22,7 @@ import pytest
 
 import tallystick
 from tallystick import ops, sync
-from tallystick._sync_portal import SyncIterator
+from tallystick._blocking.portal import SyncIterator
 from tallystick.errors import Reason
 from tests.unit.client.fake_nodes import DEADLINE_S, Node, endpoints, freezes, nodes, refuses
 

@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 
 from tallystick import Lease
-from tallystick._sync_portal import Portal
+from tallystick._blocking.portal import Portal
 from tallystick.causality.read_tracker import TaskReadTrackers
 from tallystick.errors import Unavailable
 from tallystick.outbox import Outbox

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tallystick._model.log import DecidedMutation, OperationKind
 from tallystick._model.names import quote
-from tallystick._printable import size
+from tallystick._util.printable import size
 from tallystick.errors import Compacted
 from tallystick.integrations._conversations.messages import (
     Conversation,

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar, cast
 
 from langgraph.config import get_config
 
-from tallystick._caller_thread import run_with_callbacks
+from tallystick._blocking.caller_thread import run_with_callbacks
 from tallystick._client import Client
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency

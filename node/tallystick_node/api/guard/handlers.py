@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn, cast
 import grpc
 from google.protobuf.message import DecodeError
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import Denied, Reason, TallystickError, Undecided
 from tallystick_node.access import limits as guard_limits
 from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError

@@ -10,7 +10,7 @@ import click
 import orjson
 
 from tallystick._model.json import to_time
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick.access import Caller
 from tallystick_node.access.identity import Identity
 from tallystick_node.access.needs import Need, Reach, denied

@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.access.rules import Grant, Mode, Rules
 from tallystick_node.cli.access.change import Changed
 from tallystick_node.cli.connection import Connection

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from tallystick._printable import printable
+from tallystick._util.printable import printable
 from tallystick_node.access.identity import is_plain_name
 from tallystick_node.access.limits import IDENTITY_CHARS
 from tallystick_node.access.rules import ANYONE, Mode, Rules

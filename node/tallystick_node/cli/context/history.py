@@ -10,7 +10,7 @@ from typing import Final
 import click
 from rich.text import Text
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick.contexts import Edit, StoredContext
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.context import json_records

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from tallystick._store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
+from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.keys.file_keys import store_key
 from tallystick_node.cli.keys.options import data_folder, folder_argument, key_options, recovery_key

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from io import BufferedReader
 from pathlib import Path
 
-from tallystick._keys import parse_key
-from tallystick._store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN
+from tallystick._encryption.keys import parse_key
+from tallystick._encryption.store_keys import KEY_VARIABLE, OLD_KEY_VARIABLE, PLAIN
 from tallystick_node.storage.encryption.data_keys import DataKey, WrappedKey
 from tallystick_node.storage.encryption.encrypted_file import MAGIC, decrypt
 from tallystick_node.storage.encryption.errors import KeyUnavailableError

@@ -9,8 +9,8 @@ from typing import Final
 
 import click
 
-from tallystick._keys import new_key_text
-from tallystick._system import sync_file, sync_folder
+from tallystick._encryption.keys import new_key_text
+from tallystick._os.system import sync_file, sync_folder
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.storage.encryption.recovery_key import new_recovery_key
 

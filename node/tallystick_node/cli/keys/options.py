@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import click
 
+from tallystick._encryption.pem import is_encrypted, read_pem
 from tallystick._folder.files import data_folder_of
-from tallystick._pem import is_encrypted, read_pem
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.storage_access import master_key, storage_failures
 from tallystick_node.config.key_settings import read_key_path

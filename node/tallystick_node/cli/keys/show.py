@@ -8,7 +8,7 @@ from typing import TypedDict
 
 import click
 
-from tallystick._printable import one_line
+from tallystick._util.printable import one_line
 from tallystick_node.cli.keys.options import data_folder, folder_argument
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.storage_access import storage_failures

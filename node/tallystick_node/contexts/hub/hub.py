@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final, NamedTuple, TypeAlias
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import NotFound, Reason, TallystickError, Unavailable
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2

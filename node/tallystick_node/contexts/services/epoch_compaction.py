@@ -20,7 +20,7 @@ from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import peer_pb2
 from tallystick_node.access.active_rules import RECHECK

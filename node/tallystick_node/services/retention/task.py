@@ -17,7 +17,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from tallystick._shield import shield
+from tallystick._util.shield import shield
 from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, TallystickError
 from tallystick_node.access.active_rules import without_recheck
 from tallystick_node.core.retention import CompactLog, CompactResult, RetentionPolicy

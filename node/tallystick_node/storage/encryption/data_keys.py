@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias
 
-from tallystick._keys import KEY_BYTES, derive
+from tallystick._encryption.keys import KEY_BYTES, derive
 from tallystick_node.storage.encryption.errors import (
     KeyringMissingError,
     KeyUnavailableError,

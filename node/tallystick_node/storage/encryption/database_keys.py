@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tallystick import _sqlcipher
+from tallystick._encryption import sqlcipher as _sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKeys, FileKey
 from tallystick_node.storage.errors import UnsuitableLibraryError
 
@@ -89,5 +89,5 @@ def key_for_salt(salt: bytes, data_keys: DataKeys, path: Path) -> FileKey | None
 
 
 def raw_key(key: FileKey | None) -> bytes | None:
-    """Return a key in the form that `tallystick._sqlcipher` takes."""
+    """Return a key in the form that `tallystick._encryption.sqlcipher` takes."""
     return None if key is None else key.key + key.salt

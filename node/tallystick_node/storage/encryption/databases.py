@@ -15,8 +15,8 @@ from typing import IO, Final
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from tallystick import _sqlcipher
-from tallystick._private_files import open_private
+from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._os.private_files import open_private
 from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, DataKey, DataKeys, FileKey, WrappedKey
 from tallystick_node.storage.encryption.database_keys import (

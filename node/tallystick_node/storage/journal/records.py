@@ -26,7 +26,7 @@ from typing import Final, TypeAlias
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tallystick._keys import NONCE_BYTES, OVERHEAD_BYTES
+from tallystick._encryption.keys import NONCE_BYTES, OVERHEAD_BYTES
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, FileKey
 
 HEADER: Final = struct.Struct("<IBBHII")

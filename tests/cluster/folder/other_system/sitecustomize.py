@@ -116,6 +116,6 @@ else:
 
 importlib.import_module("tallystick")
 sys.platform = SYSTEM  # for this module alone: the standard library would load that system's C modules
-importlib.import_module("tallystick._system")
+importlib.import_module("tallystick._os.system")
 sys.platform = "linux"
 sys.modules.pop("msvcrt", None)

@@ -14,7 +14,7 @@ from tallystick._folder.files import (
     prepare_folder,
     socket_path,
 )
-from tallystick._system import SOCKET_PATH_BYTES
+from tallystick._os.system import SOCKET_PATH_BYTES
 from tallystick.errors import Invalid, Reason
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from tallystick import _sqlcipher
+from tallystick._encryption import sqlcipher as _sqlcipher
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import (

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlsplit
 
-from tallystick._extras import install_advice
+from tallystick._util.extras import install_advice
 from tallystick.errors import Invalid
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from contextvars import copy_context
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
-from tallystick._caller_thread import CallerThread, run_with_callbacks
+from tallystick._blocking.caller_thread import CallerThread, run_with_callbacks
 from tallystick._rpc.forks import check_real_threads, forked_error
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided

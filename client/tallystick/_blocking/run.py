@@ -10,7 +10,7 @@ from tallystick.errors import Invalid, Unavailable, Undecided
 from tallystick.runs.calls import check_not_generator, is_async
 
 if TYPE_CHECKING:
-    from tallystick._sync_portal import Portal
+    from tallystick._blocking.portal import Portal
     from tallystick.agents.agent import Agent
     from tallystick.sync import SyncAgent
 

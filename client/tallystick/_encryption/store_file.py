@@ -17,10 +17,10 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from tallystick import _sqlcipher
-from tallystick._private_files import make_private
-from tallystick._store_keys import StoreKeys
-from tallystick._system import IS_WINDOWS, OPEN_OR_CREATE, lock_file
+from tallystick._encryption import sqlcipher
+from tallystick._encryption.store_keys import StoreKeys
+from tallystick._os.private_files import make_private
+from tallystick._os.system import IS_WINDOWS, OPEN_OR_CREATE, lock_file
 from tallystick.errors import Conflict, Corrupt, Invalid, Overloaded, Reason, TallystickError, Unavailable
 
 MAGIC: Final = b"TSK1"
@@ -68,7 +68,7 @@ class StoreFile:
             self._claim()
             key = self._prepare()
             if key is not None:
-                return _sqlcipher.connect(self._path, key, **options)
+                return sqlcipher.connect(self._path, key, **options)
             plain: sqlite3.Connection = sqlite3.connect(self._path, **options)
         except BaseException:
             self.release()
@@ -104,7 +104,7 @@ class StoreFile:
             self._lock()
             start = self._start()
             key, source = self._key_of(start)
-            _sqlcipher.remove(self._copy)  # a crash may have left a plain one
+            sqlcipher.remove(self._copy)  # a crash may have left a plain one
             if start and key == self._keys.key:
                 return source
             target = None if self._keys.key is None else _file_key(self._keys.key, _new_salt(self._keys.key))
@@ -130,7 +130,7 @@ class StoreFile:
 
     @property
     def _copy(self) -> Path:
-        return Path(f"{self._path.resolve()}{_sqlcipher.CONVERTING_SUFFIX}")
+        return Path(f"{self._path.resolve()}{sqlcipher.CONVERTING_SUFFIX}")
 
     def _lock(self) -> None:
         """Keep two programs from creating or converting the file at once."""
@@ -149,21 +149,21 @@ class StoreFile:
             def after_step(step: str) -> None:
                 if step == "exported" and not IS_WINDOWS:  # there an open file cannot be replaced
                     # A program without a key could write entries that the copy lacks. It would turn on the WAL first.
-                    old = held.enter_context(closing(_sqlcipher.connect(self._path, source, timeout=0)))
+                    old = held.enter_context(closing(sqlcipher.connect(self._path, source, timeout=0)))
                     old.execute("BEGIN EXCLUSIVE")
                     if old.execute("PRAGMA journal_mode").fetchall() != [("delete",)]:
                         raise self._in_use()
                 elif step == "verified":
-                    with closing(_sqlcipher.connect(self._copy, target, isolation_level=None)) as copy:
+                    with closing(sqlcipher.connect(self._copy, target, isolation_level=None)) as copy:
                         self._on_copy(copy, self._copy)
 
-            _sqlcipher.convert(self._path, source, target, after_step)
+            sqlcipher.convert(self._path, source, target, after_step)
 
     def _in_use(self) -> Conflict:
         return Conflict(f"{self._path} is open in another process, or in this one", reason=Reason.WRITER_IN_USE)
 
     def _failure(self, error: Exception) -> TallystickError:
-        code = (_sqlcipher.error_code(error) or 0) & 0xFF
+        code = (sqlcipher.error_code(error) or 0) & 0xFF
         number = error.errno if isinstance(error, OSError) else None
         if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED) or number == errno.EBUSY:
             return self._in_use()
@@ -178,7 +178,7 @@ class StoreFile:
 
 def _library() -> Any:
     try:
-        return _sqlcipher.library()
+        return sqlcipher.library()
     except ImportError as error:
         raise Invalid(str(error), metadata={"field": "store_key"}) from error
 
@@ -188,12 +188,12 @@ def _new_salt(key: bytes) -> bytes:
 
 
 def _salt(key: bytes, start: bytes) -> bytes:
-    from tallystick._keys import derive  # loads cryptography, which few programs need
+    from tallystick._encryption.keys import derive  # loads cryptography, which few programs need
 
     return (start + derive(key, "store check", start))[:_SALT_BYTES]
 
 
 def _file_key(key: bytes, salt: bytes) -> bytes:
-    from tallystick._keys import derive
+    from tallystick._encryption.keys import derive
 
     return derive(key, "store file", salt) + salt

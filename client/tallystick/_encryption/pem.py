@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from tallystick._system import IS_LINUX, memory_file
+from tallystick._os.system import IS_LINUX, memory_file
 
 Source: TypeAlias = str | Path | bytes
 """The path of a file, or its content."""

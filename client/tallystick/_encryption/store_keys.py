@@ -51,7 +51,7 @@ class StoreKeys:
 
     def is_in(self, text: str) -> bool:
         """Return whether a text is one of the keys."""
-        from tallystick._keys import parse_key
+        from tallystick._encryption.keys import parse_key
 
         try:
             return parse_key(text) in self.opening
@@ -102,7 +102,10 @@ def store_keys_of(key: str | bytes | None = None, old: str | bytes | None = None
 
 
 def _parse(name: str, given: object, field: str) -> bytes:
-    from tallystick._keys import looks_like_password, parse_key  # loads cryptography, which few programs need
+    from tallystick._encryption.keys import (
+        looks_like_password,  # loads cryptography, which few programs need
+        parse_key,  # loads cryptography, which few programs need
+    )
 
     if not isinstance(given, str | bytes):
         raise Invalid(f"{name} is the key as text or bytes, not a {type(given).__name__}", metadata={"field": field})

@@ -1,0 +1,1 @@
+"""Small helpers that know nothing of agents or clusters, for the client and the node."""
