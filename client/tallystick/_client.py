@@ -24,7 +24,7 @@ from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, Endpoints, parse_address
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
-from tallystick._rpc.retry import if_undecided
+from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
 from tallystick._rpc.watch import watch

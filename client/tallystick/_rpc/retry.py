@@ -14,8 +14,6 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Generator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol
@@ -25,6 +23,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 from tallystick._rpc.call_limits import MAX_REQUEST_BYTES
+from tallystick._rpc.repeating import AS_IT_IS
 from tallystick._util.printable import size
 from tallystick.errors import (
     ERROR_DOMAIN,
@@ -54,9 +53,6 @@ LEAST_ATTEMPT_S: Final = 0.1
 WARN_AFTER_S: Final = 10.0
 """Time of failures after which a call without a deadline, such as a watch, logs a warning."""
 
-AS_IT_IS: Final = "Repeat the call as it is: it has no second effect."
-"""The advice after `Undecided` for most calls that take no idempotency key."""
-
 _DOUBLINGS: Final = 6  # 20 ms * 2**6 > 1 s
 
 
@@ -82,21 +78,6 @@ class Failure:
     def is_final(self) -> bool:
         """Whether a retry at any node would fail too. Damage is not final, since another node may answer."""
         return self.stops or not (self.has_other_token or isinstance(self.error, Unavailable | Undecided | Corrupt))
-
-
-@contextmanager
-def if_undecided(advice: str = AS_IT_IS, **metadata: str) -> Generator[None]:
-    """Give an `Undecided` that leaves the block this advice in place of its own, and add to its metadata.
-
-    It is for calls that take no idempotency key, although their requests may have one.
-    """
-    try:
-        yield
-    except Undecided as error:
-        error.__notes__ = [advice, *(note for note in error.__notes__ if note != error.advice)]
-        error._advice = advice  # noqa: SLF001
-        error.metadata.update(metadata)
-        raise
 
 
 def wait_s(attempt: int, rng: Random) -> float:

@@ -9,7 +9,7 @@ from tallystick._model.log import (
     Revision,
 )
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
-from tallystick._rpc.retry import if_undecided
+from tallystick._rpc.repeating import if_undecided
 from tallystick.agents.writes import Writer
 from tallystick.erasure import ErasureWait
 from tallystick.retention import CompactedLog, compacted_of

@@ -17,7 +17,7 @@ from tallystick._model.log import (
     Mutation,
 )
 from tallystick._rpc.calls import AnswerT, Calls, Method
-from tallystick._rpc.retry import if_undecided
+from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.runs.scope import record_use

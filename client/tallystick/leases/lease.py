@@ -26,7 +26,7 @@ from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.environment import SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
-from tallystick._rpc.retry import if_undecided
+from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.watchdog import BlockedRenewal, expected_to_block
