@@ -28,41 +28,41 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 PACKAGE: Final = ROOT / "client" / "tallystick"
 
 CLASSES: Final = (
-    ("_client", "Client"),
-    ("agents/agent", "Agent"),
-    ("history/history", "History"),
-    ("steps/steps", "Steps"),
-    ("steps/turn", "Turn"),
-    ("outbox/outbox", "Outbox"),
-    ("payloads/payloads", "Payloads"),
-    ("_members", "Members"),
-    ("access", "Access"),
-    ("secrets/client_secrets", "Secrets"),
-    ("agents/append_stream", "AppendStream"),
-    ("agents/append_stream", "PendingAppend"),
-    ("leases/lease", "Lease"),
-    ("runs/pause", "Pause"),
-    ("teams/transaction", "TeamTransaction"),
-    ("teams/team", "Team"),
-    ("schemas/registry", "Schemas"),
-    ("retention", "Retention"),
-    ("contexts/context", "Context"),
-    ("contexts/transaction", "Transaction"),
-    ("contexts/stored_context", "StoredContext"),
-    ("contexts/presence", "Presence"),
-    ("contexts/views/map", "MapView"),
-    ("contexts/views/list", "ListView"),
-    ("contexts/views/text", "TextView"),
-    ("contexts/views/text_anchor", "TextAnchor"),
-    ("contexts/views/counter", "CounterView"),
-    ("contexts/views/set", "SetView"),
-    ("contexts/views/register", "RegisterView"),
-    ("contexts/views/board", "BoardView"),
-    ("contexts/views/claims", "Claim"),
+    ("tallystick._client", "Client"),
+    ("tallystick.agents.agent", "Agent"),
+    ("tallystick.history.history", "History"),
+    ("tallystick.steps.steps", "Steps"),
+    ("tallystick.steps.turn", "Turn"),
+    ("tallystick.outbox.outbox", "Outbox"),
+    ("tallystick.payloads.payloads", "Payloads"),
+    ("tallystick._cluster.members", "Members"),
+    ("tallystick.access", "Access"),
+    ("tallystick.secrets.client_secrets", "Secrets"),
+    ("tallystick.agents.append_stream", "AppendStream"),
+    ("tallystick.agents.append_stream", "PendingAppend"),
+    ("tallystick.leases.lease", "Lease"),
+    ("tallystick.runs.pause", "Pause"),
+    ("tallystick.teams.transaction", "TeamTransaction"),
+    ("tallystick.teams.team", "Team"),
+    ("tallystick.schemas.registry", "Schemas"),
+    ("tallystick.retention", "Retention"),
+    ("tallystick.contexts.context", "Context"),
+    ("tallystick.contexts.transaction", "Transaction"),
+    ("tallystick.contexts.stored_context", "StoredContext"),
+    ("tallystick.contexts.presence", "Presence"),
+    ("tallystick.contexts.views.map", "MapView"),
+    ("tallystick.contexts.views.list", "ListView"),
+    ("tallystick.contexts.views.text", "TextView"),
+    ("tallystick.contexts.views.text_anchor", "TextAnchor"),
+    ("tallystick.contexts.views.counter", "CounterView"),
+    ("tallystick.contexts.views.set", "SetView"),
+    ("tallystick.contexts.views.register", "RegisterView"),
+    ("tallystick.contexts.views.board", "BoardView"),
+    ("tallystick.contexts.views.claims", "Claim"),
 )
-ON_LOOP: Final = frozenset({"Outbox"}) | {name for module, name in CLASSES if module.startswith("contexts/")}
+ON_LOOP: Final = frozenset({"Outbox"}) | {name for module, name in CLASSES if module.startswith("tallystick.contexts.")}
 """Classes whose plain methods belong to the thread of the loop."""
-VIEWS: Final = frozenset(name for module, name in CLASSES if module.startswith("contexts/views/"))
+VIEWS: Final = frozenset(name for module, name in CLASSES if module.startswith("tallystick.contexts.views."))
 """Classes that read their document even for `repr`."""
 ALONE_ON_LOOP: Final = frozenset({("Lease", "lose")})
 """Other such methods: they wake who waits on the loop."""
@@ -70,7 +70,7 @@ NARROWED: Final = frozenset({("MapView", "update")})
 """Methods that take less than those of the collection do."""
 LOOSE: Final = {("ListView", "__setitem__"): "index, assignment"}
 """Overloaded methods whose pairs of types their own signature cannot say."""
-BASES: Final = (("contexts/views/root", "View"),)
+BASES: Final = (("tallystick.contexts.views.root", "View"),)
 """Base classes, whose public methods the twins of their subclasses have too."""
 COLLECTIONS: Final = frozenset({"Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
 """Bases that twins have too."""
@@ -92,7 +92,7 @@ PLAIN: Final = {("Agent", "run"): ("Awaitable[ResultT]", "ResultT")}
 """What a signature says of functions that are coroutine functions for the asyncio client alone, and in the twin."""
 OWNER: Final = "Client"
 """The class that owns the thread: closing it ends the thread."""
-FACTORY: Final = ("_client", "connect")
+FACTORY: Final = ("tallystick._client", "connect")
 
 HEADER: Final = '''"""The blocking client: the words of `tallystick`, for code without an event loop.
 
@@ -130,7 +130,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 def render() -> str:
     """The text of the blocking client, formatted."""
     names = sorted({name for name, _ in (*CLASSES, *BASES)})
-    modules = {name: ast.parse((PACKAGE / f"{name}.py").read_text()) for name in names}
+    modules = {name: ast.parse((PACKAGE.parent / f"{name.replace('.', '/')}.py").read_text()) for name in names}
     bases: dict[str, list[ast.stmt]] = {}
     for module, name in BASES:
         bases[name] = _inherited(_find_class(modules[module], name), bases)
@@ -148,7 +148,7 @@ def render() -> str:
 def _factory(node: ast.AST, used: set[str]) -> str:
     if not isinstance(node, ast.FunctionDef):
         raise SystemExit(f"{FACTORY[1]} is no function")
-    call = f"{FACTORY[0]}.{node.name}({_arguments(node)})"
+    call = f"{FACTORY[0].rpartition('.')[2]}.{node.name}({_arguments(node)})"
     twin = _TWINS[OWNER]
     body = f"    inner = {call}\n    return {twin}(Portal(), inner)\n"
     return f"def {node.name}({_signature(node, used)}) -> {twin}:\n{_docstring(node, 4)}{body}"
@@ -306,9 +306,9 @@ def _imports(modules: dict[str, ast.Module], used: set[str]) -> str:
         for item in module.body:
             defined = _defined(item)
             if defined:
-                sources[defined] = f"tallystick.{name.replace('/', '.')}"
+                sources[defined] = name
     wanted = {"Self", "TracebackType", "Portal", "SyncIterator", *used}
-    lines = [f"from tallystick import {FACTORY[0]}"]
+    lines = [f"from tallystick import {FACTORY[0].rpartition('.')[2]}"]
     for name in sorted(wanted - set(_TWINS.values()) - set(dir(builtins))):
         if name not in sources:
             raise SystemExit(f"no import gives {name}")

@@ -36,7 +36,7 @@ STEPS = ["checkpointed", "left WAL mode", "exported", "verified", "synced", "ren
 OPEN = """
 import os, sys
 from pathlib import Path
-from tallystick import _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick._encryption.store_keys import StoreKeys
 from tallystick.outbox.storage import OutboxStorage
 convert = sqlcipher.convert
