@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ast
+import importlib
+import inspect
 import subprocess
 import sys
 
@@ -13,6 +16,19 @@ import tallystick
 def test_every_public_name_is_there() -> None:
     for name in tallystick.__all__:
         assert getattr(tallystick, name) is not None, name
+
+
+def test_type_checkers_see_the_same_names_as_programs() -> None:
+    block = next(node for node in ast.parse(inspect.getsource(tallystick)).body if isinstance(node, ast.If))
+    imported = {alias.asname: line.module for line in block.body for alias in line.names}  # `as` exports a name
+
+    assert {*imported, "__version__"} == set(tallystick.__all__)
+    for name, module in imported.items():
+        assert getattr(importlib.import_module(module), name) is getattr(tallystick, name), name
+
+
+def test_agent_and_client_are_one_class_each() -> None:
+    assert tallystick.Agent.__bases__ == tallystick.Client.__bases__ == (object,)
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
