@@ -172,13 +172,13 @@ class Client:
         check_text(namespace=namespace, actor=actor)
         bearer = _token_of(token, tls, folder)
         keys, entries = store_keys_of(store_key, store_old_key), _secret_entries(secrets)
-        machine = outside or SystemEnvironment()
-        pool = _endpoints_of(addresses, tls, bearer, folder, machine, pinned=pinned, keys=keys)
+        runtime = outside or SystemEnvironment()
+        pool = _endpoints_of(addresses, tls, bearer, folder, runtime, pinned=pinned, keys=keys)
         versions = SchemaVersionCache(KnownSchemas(schemas))
         calls = _traced_calls() if tracing else Calls
         observing = _trackers(observe)
         self._calls = calls(
-            pool, timeout_s=timeout_s, outside=machine, versions=versions, observing=observing, token=bearer
+            pool, timeout_s=timeout_s, runtime=runtime, versions=versions, observing=observing, token=bearer
         )
         self._calls.store_keys, self._calls.guard = keys, _guard_of(entries, self._calls, redact=redact)
         self._secrets = Secrets(self._calls, entries)
@@ -229,14 +229,14 @@ class Client:
             self._calls.session.saw(revision)
 
     @property
-    def outside(self) -> Environment:
+    def runtime(self) -> Environment:
         """The clock, randomness, keys and channels that the client uses."""
-        return self._calls.outside
+        return self._calls.runtime
 
     @property
-    def runtime(self) -> Environment:
-        """The same as `outside`."""
-        return self._calls.outside
+    def outside(self) -> Environment:
+        """An older name of `runtime`."""
+        return self._calls.runtime
 
     @property
     def members(self) -> Members:
@@ -824,7 +824,7 @@ def _guard_of(entries: Sequence[object], calls: Calls, *, redact: bool) -> Guard
     sources = [each for each in entries if isinstance(each, SecretSource)]
     if not (sources or redact):
         return None
-    return Guard(sources, kinds=redact, clock=calls.outside.clock, timeout_s=calls.timeout_s)
+    return Guard(sources, kinds=redact, clock=calls.runtime.clock, timeout_s=calls.timeout_s)
 
 
 def _endpoints_of(
@@ -832,7 +832,7 @@ def _endpoints_of(
     tls: TLS | None,
     token: Token | None,
     folder: Path | None,
-    machine: Environment,
+    runtime: Environment,
     *,
     pinned: bool,
     keys: StoreKeys,
@@ -844,10 +844,10 @@ def _endpoints_of(
         if folder is not None and address == str(folder):
             from tallystick._folder.endpoint import FolderEndpoint
 
-            return FolderEndpoint(folder, machine, keys)
-        return Endpoint(address, certificates, machine, token)
+            return FolderEndpoint(folder, runtime, keys)
+        return Endpoint(address, certificates, runtime, token)
 
-    return Endpoints(addresses, make, machine.rng, pinned=pinned or folder is not None or token is not None)
+    return Endpoints(addresses, make, runtime.rng, pinned=pinned or folder is not None or token is not None)
 
 
 def _addresses_of(endpoints: str | Path | Sequence[str]) -> list[str]:

@@ -74,7 +74,7 @@ class ErasureWait:
 
     async def result(self, wait_s: float) -> Erasure:
         """Return once all members have finished, or after `wait_s` and one answer of each."""
-        ends_s = self._calls.outside.clock() + wait_s
+        ends_s = self._calls.runtime.clock() + wait_s
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self._poll(endpoint, ends_s)) for endpoint in self._endpoints()]
             while self._unfinished and (running := [task for task in tasks if not task.done()]):
@@ -103,7 +103,7 @@ class ErasureWait:
     async def _poll(self, endpoint: Endpoint, ends_s: float) -> None:
         while True:
             await self._ask(endpoint)
-            if not self._unfinished or self._calls.closed or self._calls.outside.clock() >= ends_s:
+            if not self._unfinished or self._calls.closed or self._calls.runtime.clock() >= ends_s:
                 return
             await asyncio.sleep(_POLL_S)
 

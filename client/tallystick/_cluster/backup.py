@@ -54,7 +54,7 @@ async def stream_backup(
     retry = calls.retry(timeout_s)
     while True:
         calls.check_open()
-        now_s = calls.outside.clock()
+        now_s = calls.runtime.clock()
         endpoint = calls.endpoints.for_any(now_s)
         has_begun = False
         try:
@@ -84,4 +84,4 @@ async def stream_backup(
             calls.failed(endpoint, attempt.failure)
             if has_begun:
                 raise attempt.failure.error from attempt
-            await asyncio.sleep(retry.after(attempt.failure, calls.outside.clock()))
+            await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))

@@ -38,8 +38,8 @@ _POLL_S: Final = 0.005
 class FolderEndpoint(Endpoint):
     """The node of a folder. While it is open, it holds the lock that keeps the node running."""
 
-    def __init__(self, folder: Path, outside: Environment, keys: StoreKeys = NO_KEYS) -> None:
-        super().__init__(str(folder), None, outside)
+    def __init__(self, folder: Path, runtime: Environment, keys: StoreKeys = NO_KEYS) -> None:
+        super().__init__(str(folder), None, runtime)
         self._folder = folder
         self._keys = keys
         self._socket = socket_name(keys.key)
@@ -57,9 +57,9 @@ class FolderEndpoint(Endpoint):
         Raises:
             AttemptError: the node is still starting, or cannot start.
         """
-        deadline_s = self._outside.clock() + timeout_s
+        deadline_s = self._runtime.clock() + timeout_s
         await self.start(timeout_s)
-        return await super().connect(max(0.0, deadline_s - self._outside.clock()))
+        return await super().connect(max(0.0, deadline_s - self._runtime.clock()))
 
     async def start(self, timeout_s: float | None = None) -> None:
         """Start the node if none runs. If it takes longer, later calls wait for the same start. Raises as `connect`."""
@@ -104,10 +104,10 @@ class FolderEndpoint(Endpoint):
                 await self._wait_ended()
 
     async def _wait_ended(self) -> None:
-        node, end_s = LockFile(self._folder / NODE_NAME), self._outside.clock() + END_S
+        node, end_s = LockFile(self._folder / NODE_NAME), self._runtime.clock() + END_S
         try:
             while not node.try_lock(fcntl.LOCK_EX):
-                if self._outside.clock() > end_s or has_clients(self._folder):
+                if self._runtime.clock() > end_s or has_clients(self._folder):
                     return
                 await asyncio.sleep(_POLL_S)
         finally:
@@ -170,23 +170,23 @@ class FolderEndpoint(Endpoint):
             if not self._lock.is_at_its_path:
                 raise refused(self._folder, f"{self._folder} was moved or deleted while this program used it")
             return
-        deadline_s = self._outside.clock() + START_S
+        deadline_s = self._runtime.clock() + START_S
         lock = LockFile(self._folder / CLIENTS_NAME)
         while not lock.try_lock(fcntl.LOCK_SH):
-            if self._outside.clock() > deadline_s:
+            if self._runtime.clock() > deadline_s:
                 raise _not_started(self._folder, f"the former node of {self._folder} has not ended in {START_S:.0f} s")
             await asyncio.sleep(_POLL_S)
         self._lock = lock
 
     async def _start_node(self, path: str) -> None:
-        deadline_s = self._outside.clock() + START_S
+        deadline_s = self._runtime.clock() + START_S
         node = NodeStart(self._folder, self._keys)
         try:
             while not answers(path):
                 failure = node.failure()
                 if failure is not None:
                     raise failure
-                if self._outside.clock() > deadline_s:
+                if self._runtime.clock() > deadline_s:
                     raise _not_started(self._folder, f"the node of {self._folder} has not started in {START_S:.0f} s")
                 await asyncio.sleep(_POLL_S)
         finally:

@@ -85,7 +85,7 @@ class Calls:
         endpoints: Endpoints,
         *,
         timeout_s: float,
-        outside: Environment,
+        runtime: Environment,
         versions: SchemaVersionCache,
         observing: ReadTracker | TaskReadTrackers,
         token: Token | None = None,
@@ -96,7 +96,7 @@ class Calls:
         self.contexts_session = Session()
         self._observing = observing
         self.versions = versions
-        self.outside = outside
+        self.runtime = runtime
         self.background = Background()
         self.running_steps = KeyedLocks()
         self.holders: HolderLocks | None = None
@@ -124,7 +124,7 @@ class Calls:
         Nodes store the keys of a log sorted. Ascending ones share a page of the database, random ones each change one.
         """
         self._keys = (self._keys + 1) % 2**32
-        return f"{self._keys:08x}{self.outside.new_key()[-24:]}"
+        return f"{self._keys:08x}{self.runtime.new_key()[-24:]}"
 
     def outgoing(self, agent: str, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
         """Return mutations as they are sent: with the schema versions of this program, and without secrets."""
@@ -201,13 +201,13 @@ class Calls:
     def key(self, given: str | None) -> str:
         """Return the caller's idempotency key, or a new one. Raises `Invalid` if it is not valid text."""
         if not given:
-            return self.outside.new_key()
+            return self.runtime.new_key()
         check_text(idempotency_key=given)
         return given
 
     def retry(self, timeout_s: float | None, key: str = "") -> Retry:
         """Return the retry state of a call that begins now."""
-        return Retry(self.outside.clock() + self.limit_s(timeout_s), self.outside.rng, key)
+        return Retry(self.runtime.clock() + self.limit_s(timeout_s), self.runtime.rng, key)
 
     def limit_s(self, timeout_s: float | None) -> float:
         """Return the time limit of a call. Raises `Invalid` if it is not above 0."""
@@ -273,7 +273,7 @@ class Calls:
             self.session.refused(error)
             return
         if not isinstance(error, Overloaded) or error.reason is Reason.DISK_FULL:  # else all nodes may be busy
-            endpoint.failed(self.outside.clock())
+            endpoint.failed(self.runtime.clock())
             self.endpoints.forget_leader(endpoint)
         hint = error.metadata.get("leader_endpoint", "") if isinstance(error, NoLeader) else ""
         self.endpoints.learn_leader(hint)
@@ -308,7 +308,7 @@ class Calls:
         while True:
             if self.closed:
                 raise retry.final(_closed())
-            now_s = self.outside.clock()
+            now_s = self.runtime.clock()
             endpoint = endpoints.for_leader(now_s) if to_leader else endpoints.for_any(now_s)
             try:
                 answer = await self.once(endpoint, method, request, timeout_s=retry.attempt_s(now_s), writes=writes)
@@ -321,7 +321,7 @@ class Calls:
                 hint = {"leader_endpoint": answer.header.leader_endpoint}
                 failure = Failure(NoLeader("no leader answered", metadata=hint))
             self.failed(endpoint, failure)
-            await asyncio.sleep(retry.after(failure, self.outside.clock()))
+            await asyncio.sleep(retry.after(failure, self.runtime.clock()))
 
     async def once(
         self,
@@ -338,9 +338,9 @@ class Calls:
             AttemptError: the attempt failed.
         """
         if self.closed or not endpoint.is_connected() or (self.token is not None and self.token.is_due()):
-            ends_s = self.outside.clock() + timeout_s
+            ends_s = self.runtime.clock() + timeout_s
             await self.ready(endpoint, timeout_s)
-            timeout_s = max(0.001, ends_s - self.outside.clock())
+            timeout_s = max(0.001, ends_s - self.runtime.clock())
         before = cancellations()
         try:
             return await method(endpoint)(request, timeout=timeout_s, metadata=READS)

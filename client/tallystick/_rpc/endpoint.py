@@ -139,7 +139,7 @@ class Endpoint:
         self,
         address: str,
         certificates: Certificates | None,
-        outside: Environment | None = None,
+        runtime: Environment | None = None,
         token: Token | None = None,
     ) -> None:
         self.address = address
@@ -150,7 +150,7 @@ class Endpoint:
         self._failures = 0
         self._certificates = certificates
         self.credentials = None if certificates is None else certificates.credentials
-        self._outside: Environment = outside or SystemEnvironment()
+        self._runtime: Environment = runtime or SystemEnvironment()
         self._channel: grpc.aio.Channel | None = None
         self._multiplexed: MultiplexedChannel | None = None
         self._connecting: asyncio.Task[bool] | None = None
@@ -184,7 +184,7 @@ class Endpoint:
     def unreachable(self) -> Unavailable:
         """Return the error for a failed `connect`."""
         why, metadata = "connection refused, no answer, or TLS settings that do not match", {"endpoint": self.address}
-        if self._certificates is not None and (problem := self._certificates.problem(to_time(self._outside.unix_ms()))):
+        if self._certificates is not None and (problem := self._certificates.problem(to_time(self._runtime.unix_ms()))):
             why, metadata["tls"] = problem, "certificate"
         elif self._token is not None:
             why += "; without a certificate, use the nodes' token_address"
@@ -220,13 +220,13 @@ class Endpoint:
 
     def _open(self) -> grpc.aio.Channel:
         if self._channel is None:
-            self._channel = self._outside.open_channel(self.target, self.credentials, _OPTIONS)
+            self._channel = self._runtime.open_channel(self.target, self.credentials, _OPTIONS)
             channel = self._channel
             if self._token is not None:
                 channel = cast("grpc.aio.Channel", TokenChannel(channel, self._token))
-            if self._outside.transport is not Transport.GRPC:
+            if self._runtime.transport is not Transport.GRPC:
                 frames = self._frame_options()
-                self._multiplexed = MultiplexedChannel(channel, self._outside.clock, READS, frames, self._token)
+                self._multiplexed = MultiplexedChannel(channel, self._runtime.clock, READS, frames, self._token)
                 channel = cast("grpc.aio.Channel", self._multiplexed)  # has all methods that stubs use
             if self.intercept is not None:
                 channel = self.intercept(channel)
@@ -251,9 +251,9 @@ class Endpoint:
 
     def _frame_options(self) -> FrameOptions | None:
         context = None if self._certificates is None else self._certificates.context
-        if self._outside.transport is not Transport.TCP or (self._certificates is not None and context is None):
+        if self._runtime.transport is not Transport.TCP or (self._certificates is not None and context is None):
             return None
-        return FrameOptions(self.address, context, self._outside.route if isinstance(self._outside, Routing) else None)
+        return FrameOptions(self.address, context, self._runtime.route if isinstance(self._runtime, Routing) else None)
 
     def _use_renewed(self, certificates: Certificates) -> None:
         """Replace the channel if the files have changed, since gRPC cannot change a channel's credentials."""

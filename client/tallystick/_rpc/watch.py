@@ -51,7 +51,7 @@ async def watch(
     retry: Retry | None = None
     while True:
         calls.check_open()
-        endpoint = calls.endpoints.for_any(calls.outside.clock())
+        endpoint = calls.endpoints.for_any(calls.runtime.clock())
         request.after.CopyFrom(convert.revision_message(cursor.after))
         try:
             stream = read_watch(
@@ -78,8 +78,8 @@ async def watch(
         except AttemptError as attempt:
             calls.failed(endpoint, attempt.failure)
             if retry is None:
-                retry = Retry(calls.outside.clock() + (math.inf if timeout_s is None else timeout_s), calls.outside.rng)
-            await asyncio.sleep(retry.after(attempt.failure, calls.outside.clock()))
+                retry = Retry(calls.runtime.clock() + (math.inf if timeout_s is None else timeout_s), calls.runtime.rng)
+            await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
 
 
 async def current_revision(calls: Calls, namespace: str) -> Revision:

@@ -1092,7 +1092,7 @@ class Agent:
             self._ref,
             self._fence,
             actor=self._actor,
-            holder=holder or f"{self._actor or 'client'}#{self._calls.outside.new_key()[:16]}",
+            holder=holder or f"{self._actor or 'client'}#{self._calls.runtime.new_key()[:16]}",
             ttl_s=ttl_s,
             wait_s=wait_s,
         )
@@ -1317,7 +1317,7 @@ class Agent:
     @cached_property
     def _runs(self) -> Runs:
         pauses = PauseGrants(PauseLeases(self._calls, self._ref, self._actor), self._fence)
-        return Runs(self, self._questions, pauses, self._calls.outside)
+        return Runs(self, self._questions, pauses, self._calls.runtime)
 
     def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
         return PagedRead(self._calls, consistency or self._consistency, timeout_s)
@@ -1367,7 +1367,7 @@ class Agent:
         submit: Submit | None = None,
     ) -> AbstractAsyncContextManager[Execution]:
         def make(fence: WriteEpoch, wait_s: float) -> Lease:
-            holder = holder_name(self._actor, self._calls.outside.new_key())
+            holder = holder_name(self._actor, self._calls.runtime.new_key())
             return Lease(self._calls, self._ref, fence, actor=self._actor, holder=holder, ttl_s=ttl_s, wait_s=wait_s)
 
         lease = RunLease(self.name, self._fence, make)

@@ -240,14 +240,14 @@ class AppendStream:
                 self._more.clear()
                 await self._more.wait()
             self._calls.check_open()
-            endpoint = self._calls.endpoints.for_leader(self._calls.outside.clock())
+            endpoint = self._calls.endpoints.for_leader(self._calls.runtime.clock())
             try:
                 await self._one_call(endpoint)
             except AttemptError as attempt:
                 self._calls.failed(endpoint, attempt.failure)
                 if self._retry is None:  # no answer since the previous failure
                     self._retry = self._calls.retry(self._timeout_s)
-                await asyncio.sleep(self._retry.after(attempt.failure, self._calls.outside.clock()))
+                await asyncio.sleep(self._retry.after(attempt.failure, self._calls.runtime.clock()))
 
     async def _one_call(self, endpoint: Endpoint) -> None:
         """Send requests and read answers until the call fails.

@@ -92,7 +92,7 @@ class SupervisedAgent:
 
     @property
     def state(self) -> AgentState:
-        """The same as `standing`."""
+        """What the agent does now. Its field keeps the older name `standing`, which `dataclasses.asdict` gives out."""
         return self.standing
 
 
@@ -103,7 +103,7 @@ class Supervisor:
         self,
         client: Client,
         programs: Mapping[str, Program],
-        outside: Environment,
+        runtime: Environment,
         *,
         ttl_s: float,
         grace_s: float,
@@ -115,7 +115,7 @@ class Supervisor:
             )
         self._client = client
         self._programs = dict(programs)
-        self._outside = outside
+        self._runtime = runtime
         self._ttl_s = ttl_s
         self._grace_s = grace_s
         self._max_failures = max_failures
@@ -171,14 +171,14 @@ class Supervisor:
         failures = 0
         while not self._stopping.is_set():
             self._see(name, AgentState.WAITING, failures=failures)
-            began_s = self._outside.clock()
+            began_s = self._runtime.clock()
             try:
                 if await self._turn(name):
                     self._see(name, AgentState.DONE)
                     return
                 failures = 0
             except Exception as error:  # noqa: BLE001 - whatever a program raises: it is told of, and tried again
-                has_worked = name in self._advanced or self._outside.clock() - began_s > STABLE_S
+                has_worked = name in self._advanced or self._runtime.clock() - began_s > STABLE_S
                 failures = 1 if has_worked else failures + 1
                 self._log_failure(name, error, failures)
                 if failures == self._max_failures:
@@ -276,7 +276,7 @@ class Supervisor:
             log.warning("the agent does not stop", extra={"event": "agent_overdue", "agent": name})
             await self._wait_overdue(program)
         if program.done() and not program.cancelled() and program.exception() is not None:
-            self._see(name, self._seen[name].standing, error=_line(program.exception()))
+            self._see(name, self._seen[name].state, error=_line(program.exception()))
 
     async def _wait_overdue(self, program: asyncio.Future[None]) -> None:
         """Wait for a program that does not end, so that it never runs twice here."""
@@ -289,7 +289,7 @@ class Supervisor:
     async def _pause(self, failures: int) -> None:
         longest_s = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(failures, 20))
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._outside.rng.uniform(0.0, longest_s)):
+            async with asyncio.timeout(self._runtime.rng.uniform(0.0, longest_s)):
                 await self._stopping.wait()
 
     def _log_failure(self, name: str, error: Exception, failures: int) -> None:
@@ -308,7 +308,7 @@ class Supervisor:
     def _see(
         self,
         name: str,
-        standing: AgentState,
+        state: AgentState,
         *,
         starts: int | None = None,
         failures: int = 0,
@@ -317,7 +317,7 @@ class Supervisor:
     ) -> None:
         before = self._seen[name]
         self._seen[name] = SupervisedAgent(
-            name, standing, before.starts if starts is None else starts, failures, error or before.error, epoch
+            name, state, before.starts if starts is None else starts, failures, error or before.error, epoch
         )
 
 
@@ -352,7 +352,7 @@ def supervise(
     """
     if max_failures is not None and max_failures < 1:
         raise Invalid("max_failures must be at least 1", metadata={"field": "max_failures"})
-    return Supervisor(client, programs, client.outside, ttl_s=ttl_s, grace_s=grace_s, max_failures=max_failures)
+    return Supervisor(client, programs, client.runtime, ttl_s=ttl_s, grace_s=grace_s, max_failures=max_failures)
 
 
 def _start(program: Program, agent: Agent, lease: Lease) -> Awaitable[None]:

@@ -80,7 +80,7 @@ async def watch_changed(
     retry: Retry | None = None
     while True:
         calls.check_open()
-        endpoint = calls.endpoints.for_any(calls.outside.clock())
+        endpoint = calls.endpoints.for_any(calls.runtime.clock())
         request = causality_pb2.WatchChangedRequest(
             namespace=namespace,
             observed=convert.observed_message(observed),
@@ -105,8 +105,8 @@ async def watch_changed(
                 continue
             calls.failed(endpoint, attempt.failure)
             if retry is None:
-                retry = Retry(calls.outside.clock() + (math.inf if timeout_s is None else timeout_s), calls.outside.rng)
-            await asyncio.sleep(retry.after(attempt.failure, calls.outside.clock()))
+                retry = Retry(calls.runtime.clock() + (math.inf if timeout_s is None else timeout_s), calls.runtime.rng)
+            await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
 
 
 def _without_questions(observed: Observed, error: Exception) -> Observed | None:

@@ -139,7 +139,7 @@ class Lease:
         """Seconds until the lease ends if it is not renewed, by this machine's steady clock."""
         if self._info is None or self._over.is_set():
             return 0.0
-        return max(0.0, self._confirmed_s + self._ttl_s - self._calls.outside.clock())
+        return max(0.0, self._confirmed_s + self._ttl_s - self._calls.runtime.clock())
 
     @property
     def is_held(self) -> bool:
@@ -178,7 +178,7 @@ class Lease:
 
     def _blocked_renewal(self) -> BlockedRenewal | None:
         """Return what renews the lease from another thread. In a simulation, functions take no time and need none."""
-        if not isinstance(self._calls.outside, SystemEnvironment):
+        if not isinstance(self._calls.runtime, SystemEnvironment):
             return None
         request = lease_pb2.RenewLeaseRequest(agent=self._ref, epoch=self.epoch)
         pause_s = self._ttl_s / RENEWALS
@@ -228,7 +228,7 @@ class Lease:
             self.lose()
             raise self._lost_error()
         request = lease_pb2.RenewLeaseRequest(agent=self._ref, epoch=self.epoch)
-        sent_s = self._calls.outside.clock()
+        sent_s = self._calls.runtime.clock()
         try:
             await send(request, timeout_s)
         except Refused:
@@ -294,7 +294,7 @@ class Lease:
         return self._info
 
     async def _acquire(self, wait_s: float) -> None:
-        clock = self._calls.outside.clock
+        clock = self._calls.runtime.clock
         deadline_s = clock() + wait_s
         request = lease_pb2.AcquireLeaseRequest(
             agent=self._ref,
@@ -382,7 +382,7 @@ class Lease:
         renewals = self._calls.renewals
         while True:
             due_s = renewals.next_time_s(self._confirmed_s, self._ttl_s / RENEWALS)
-            await asyncio.sleep(max(0.0, due_s - self._calls.outside.clock()))
+            await asyncio.sleep(max(0.0, due_s - self._calls.runtime.clock()))
             try:
                 await self._renew(renewals.renew, self.remaining_s or None)
             except Refused:

@@ -69,7 +69,7 @@ class Renewals:
     def next_time_s(self, renewed_s: float, period_s: float) -> float:
         """Return when a lease is due again: 0.1 to 1.1 periods later, together with others of its period."""
         if self._phase is None:
-            self._phase = self._calls.outside.rng.random()
+            self._phase = self._calls.runtime.rng.random()
         return (math.ceil(renewed_s / period_s - self._phase + _LEAST_PERIODS) + self._phase) * period_s
 
     async def renew_single(self, request: lease_pb2.RenewLeaseRequest, timeout_s: float | None) -> None:
@@ -87,7 +87,7 @@ class Renewals:
         The request has the shortest time limit of its leases, so it may fail earlier than `timeout_s`. Raises as
         `renew_single`.
         """
-        now_s = self._calls.outside.clock()
+        now_s = self._calls.runtime.clock()
         ends_s = now_s + (self._calls.timeout_s if timeout_s is None else timeout_s)
         if now_s >= self._unsupported_until_s:
             loop = asyncio.get_running_loop()
@@ -115,7 +115,7 @@ class Renewals:
         except TallystickError as error:
             is_unsupported = error.metadata.get("grpc_status") == "UNIMPLEMENTED"
             if is_unsupported:
-                self._unsupported_until_s = self._calls.outside.clock() + call_limits.UNSUPPORTED_S
+                self._unsupported_until_s = self._calls.runtime.clock() + call_limits.UNSUPPORTED_S
             if is_unsupported or error.reason is Reason.DENIED:  # the right to one agent must not end the other leases
                 for renewal in renewals:
                     renewal.resolve(is_renewed=False)
@@ -132,4 +132,4 @@ class Renewals:
                 renewal.fail(Reason.UNDECIDED, "the renewal was not answered", {})
 
     def _remaining_s(self, ends_s: float) -> float:
-        return max(_LEAST_S, ends_s - self._calls.outside.clock())
+        return max(_LEAST_S, ends_s - self._calls.runtime.clock())

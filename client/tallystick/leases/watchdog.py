@@ -69,7 +69,7 @@ class BlockedRenewal:
 
     def is_due(self, pauses: float) -> bool:
         """Return whether the lease is held, and was last renewed more than this many times `pause_s` ago."""
-        return self.is_held() and self.calls.outside.clock() - self.confirmed_s() > pauses * self.pause_s
+        return self.is_held() and self.calls.runtime.clock() - self.confirmed_s() > pauses * self.pause_s
 
     def renew(self, ended: threading.Event | None = None) -> None:
         """Renew the lease at the first node that answers, unless `ended` is set before."""
@@ -87,7 +87,7 @@ class BlockedRenewal:
         if token is not None and token.is_due():
             token.read()
         with grpc.secure_channel(address, credentials) if credentials else grpc.insecure_channel(address) as channel:
-            sent_s = self.calls.outside.clock()
+            sent_s = self.calls.runtime.clock()
             try:
                 lease_pb2_grpc.LeaseServiceStub(channel).RenewLease(
                     self.request, timeout=self.pause_s, metadata=() if token is None else token.metadata

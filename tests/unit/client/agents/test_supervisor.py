@@ -50,8 +50,8 @@ class FakeClient:
 
     def __init__(self, lease: FakeLease) -> None:
         self._lease = lease
-        self.outside = SystemEnvironment()
-        self.outside.rng = cast("Random", self)
+        self.runtime = SystemEnvironment()
+        self.runtime.rng = cast("Random", self)
         self.steps = SimpleNamespace(retries=set(), failures={}, completions=0)
         self._calls = SimpleNamespace(background=Background())
 
