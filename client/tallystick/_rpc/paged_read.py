@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
 from tallystick._model.log import Consistency
@@ -27,10 +28,10 @@ class PagedRead:
         self._timeout_s = timeout_s
         self._met_older_node = False
 
-    async def send(self, method: Method[RequestT, AnswerT], request: RequestT) -> AnswerT:
+    def send(self, method: Method[RequestT, AnswerT], request: RequestT) -> Awaitable[AnswerT]:
         """Send a request with the client's present session. Raises as `Calls.read`."""
         request.options.CopyFrom(self.calls.session.read_options(self.consistency))
-        return await self.calls.read(method, request, consistency=self.consistency, timeout_s=self._timeout_s)
+        return self.calls.read(method, request, consistency=self.consistency, timeout_s=self._timeout_s)
 
     async def send_if_supported(self, method: Method[RequestT, AnswerT], request: RequestT) -> AnswerT | None:
         """Do the same, but return None once a node has not known the method. The next read asks again."""

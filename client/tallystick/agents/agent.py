@@ -182,15 +182,17 @@ class Agent:
             Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
         """
         request = reads.request_at(self._ref, checkpoint, seq, time, at_turn=at_turn)
-        if request.WhichOneof("at") != "seq":  # The state at a seq is the same in every execution of a run.
+        at = request.WhichOneof("at")
+        if at != "seq":  # The state at a seq is the same in every execution of a run.
             record_use(self.namespace, self._name, self._branch)
         request.tail_limit = tail
         read = self._paged(consistency, timeout_s)
         if path or paths is not None or last is not None:
             return await PartsRead(read, self._ref, Parts(path, paths, last)).one(request)
-        snapshot, stored = await reads.read_state(read, request)
-        if request.WhichOneof("at") is None:
-            self._seen_state = stored
+        answer = await read.send(lambda node: node.state.Read, request)
+        snapshot = reads.whole_snapshot(read, (self._name, self._branch), answer, is_at_end=at is None)
+        if at is None:
+            self._seen_state = answer.state
         return snapshot
 
     def states(

@@ -61,14 +61,15 @@ def request_at(
     return request
 
 
-async def read_state(read: PagedRead, request: state_pb2.ReadRequest) -> tuple[Snapshot, bytes]:
-    """Return a whole state, both as a snapshot and as the JSON text that is stored."""
-    answer = await read.send(lambda node: node.state.Read, request)
+def whole_snapshot(
+    read: PagedRead, log: tuple[str, str], answer: state_pb2.ReadResponse, *, is_at_end: bool
+) -> Snapshot:
+    """Return the snapshot of a whole state, and record that the program has read it. `log` is the agent and branch."""
     snapshot = convert.snapshot(answer)
-    _track_state(read, request.agent, snapshot, is_at_end=request.WhichOneof("at") is None)
+    _track_state(read, log, snapshot, is_at_end=is_at_end)
     if snapshot.tail:
-        track_point(read, request.agent, snapshot.tail[-1].seq, snapshot.tail[-1].hash)
-    return snapshot, answer.state
+        read.calls.observing.record_read(*log, snapshot.tail[-1].seq, snapshot.tail[-1].hash)
+    return snapshot
 
 
 async def read_digest(read: PagedRead, request: state_pb2.ReadRequest) -> StateDigest:
@@ -158,6 +159,7 @@ class PartsRead:
     def __init__(self, read: PagedRead, ref: common_pb2.AgentRef, parts: Parts) -> None:
         self._read = read
         self._ref = ref
+        self._log = (ref.agent, ref.branch or MAIN)
         self._parts = parts
 
     async def one(self, request: state_pb2.ReadRequest) -> Snapshot:
@@ -192,7 +194,7 @@ class PartsRead:
         """Read the whole state, since only that call returns mutations with it."""
         whole = await self._read.send(lambda node: node.state.Read, request)
         selected = self._parts.select(whole)
-        _track_state(self._read, self._ref, selected, is_at_end=request.WhichOneof("at") is None)
+        _track_state(self._read, self._log, selected, is_at_end=request.WhichOneof("at") is None)
         whole.ClearField("state")
         snapshot = replace(convert.snapshot(whole), state=self._parts.state(self._ref.agent, selected))
         if snapshot.tail:
@@ -203,7 +205,7 @@ class PartsRead:
     def _snapshot(
         self, selected: reads_pb2.SelectedState, header: common_pb2.ResponseHeader, *, is_at_end: bool
     ) -> Snapshot:
-        _track_state(self._read, self._ref, selected, is_at_end=is_at_end)  # a missing path is knowledge too
+        _track_state(self._read, self._log, selected, is_at_end=is_at_end)  # a missing path is knowledge too
         return Snapshot(
             state=self._parts.state(self._ref.agent, selected),
             seq=selected.seq,
@@ -231,7 +233,7 @@ async def list_states(
             page = await _states_of_older_node(read, request, parts)
         listed = [each for each in page.states if is_listed(each.agent, prefix)][:left]
         for each in listed:
-            _track_state(read, common_pb2.AgentRef(agent=each.agent), each, is_at_end=True)
+            _track_state(read, (each.agent, MAIN), each, is_at_end=True)
             state, revision = parts.state(each.agent, each), convert.revision(each.revision)
             yield NamedState(each.agent, state, each.seq, each.hash, each.time_unix_ms, revision, each.state_version)
         if not page.next_after:
@@ -275,10 +277,9 @@ def track_point(read: PagedRead, ref: common_pb2.AgentRef, seq: int, hash_: byte
 
 
 def _track_state(
-    read: PagedRead, ref: common_pb2.AgentRef, state: Snapshot | reads_pb2.SelectedState, *, is_at_end: bool
+    read: PagedRead, log: tuple[str, str], state: Snapshot | reads_pb2.SelectedState, *, is_at_end: bool
 ) -> None:
     """Record that the program has got a state as it is stored, for causality and for schema versions."""
-    log = (ref.agent, ref.branch or MAIN)
     is_head = is_at_end and read.consistency is Consistency.LINEARIZABLE
     read.calls.observing.record_read(*log, state.seq, state.hash, is_head=is_head)
     read.calls.versions.mark_raw_read(log)
