@@ -151,16 +151,16 @@ if TYPE_CHECKING:
     from tallystick.retention import RetentionInfo as RetentionInfo
     from tallystick.retention import RetentionPlan as RetentionPlan
     from tallystick.retention import RetentionPolicy as RetentionPolicy
-    from tallystick.runs.decorator import step as step
     from tallystick.runs.pause import Pause as Pause
-    from tallystick.runs.question import Question as Question
+    from tallystick.runs.questions import Question as Question
     from tallystick.runs.retry import GiveUp as GiveUp
+    from tallystick.runs.step_decorator import step as step
+    from tallystick.runs.step_values import Happened as Happened
+    from tallystick.runs.step_values import Step as Step
+    from tallystick.runs.step_values import StepStatus as StepStatus
+    from tallystick.runs.steps import Steps as Steps
+    from tallystick.runs.turn import Turn as Turn
     from tallystick.schemas.registry import Schemas as Schemas
-    from tallystick.steps.steps import Steps as Steps
-    from tallystick.steps.turn import Turn as Turn
-    from tallystick.steps.values import Happened as Happened
-    from tallystick.steps.values import Step as Step
-    from tallystick.steps.values import StepStatus as StepStatus
     from tallystick.teams.team import Team as Team
     from tallystick.teams.transaction import TeamTransaction as TeamTransaction
     from tallystick.teams.values import TeamCheckpoint as TeamCheckpoint
@@ -206,14 +206,14 @@ _EXPORTS: Final = (
     ("tallystick.payloads.values", "PayloadInfo PayloadProgress"),
     ("tallystick.retention", "CompactedLog RetainedLog Retention RetentionHeld RetentionHold RetentionInfo"),
     ("tallystick.retention", "RetentionPlan RetentionPolicy"),
-    ("tallystick.runs.decorator", "step"),
+    ("tallystick.runs.step_decorator", "step"),
     ("tallystick.runs.pause", "Pause"),
-    ("tallystick.runs.question", "Question"),
+    ("tallystick.runs.questions", "Question"),
     ("tallystick.runs.retry", "GiveUp"),
     ("tallystick.schemas.registry", "Schemas"),
-    ("tallystick.steps.steps", "Steps"),
-    ("tallystick.steps.turn", "Turn"),
-    ("tallystick.steps.values", "Happened Step StepStatus"),
+    ("tallystick.runs.steps", "Steps"),
+    ("tallystick.runs.turn", "Turn"),
+    ("tallystick.runs.step_values", "Happened Step StepStatus"),
     ("tallystick.teams.team", "Team"),
     ("tallystick.teams.transaction", "TeamTransaction"),
     ("tallystick.teams.values", "TeamCheckpoint TeamState Transacted"),

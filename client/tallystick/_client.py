@@ -44,8 +44,7 @@ from tallystick.errors import Invalid, NotFound, Reason
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
-from tallystick.runs.question import Question
-from tallystick.runs.questions import Questions
+from tallystick.runs.questions import Question, Questions
 from tallystick.schemas.known_schemas import KnownSchemas, SchemaKnowledge
 from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import SchemaVersionCache

@@ -112,8 +112,12 @@ from tallystick.payloads.payloads import Payloads
 from tallystick.payloads.sources import Source
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo
 from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
+from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 from tallystick.runs.pause import Pause
-from tallystick.runs.question import Question
+from tallystick.runs.questions import Question
+from tallystick.runs.step_values import Step, StepError
+from tallystick.runs.steps import BegunStep, StepOperations, Steps
+from tallystick.runs.turn import OnOpen, Turn
 from tallystick.schemas.bulk_migration import CONCURRENCY
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.schemas.migration_results import Brought, MigrationReport, OnProgress
@@ -122,11 +126,6 @@ from tallystick.schemas.registry import AnyCompatibility, AnySchema, Schemas
 from tallystick.secrets.client_secrets import Secrets
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
-from tallystick.steps.change import StepOperations
-from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed
-from tallystick.steps.steps import BegunStep, Steps
-from tallystick.steps.turn import OnOpen, Turn
-from tallystick.steps.values import Step, StepError
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import AgentLike, TeamTransaction, TransactionPart
 from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from tallystick.runs.children import ChildCall
-from tallystick.runs.counts import Counts, Wanted
+from tallystick.runs.child_runs import ChildCall
+from tallystick.runs.equal_calls import Counts, Wanted
 from tallystick.runs.failures import Failures
-from tallystick.runs.names import ASK
+from tallystick.runs.identity import ASK
 from tallystick.runs.notes import FAILURE, Notes
-from tallystick.runs.order import Order
+from tallystick.runs.scope import ResultOrder
 from tests.mutants.guard import Guard, replaced
 from tests.programs.histories import run_seed
 
@@ -36,7 +36,7 @@ GUARDS = (
     Guard("run-failures", _without_failures(of_questions=False), _run, _SECOND_WAY, seeds=(36,)),
     Guard("run-timeouts", _without_failures(of_questions=True), _run, _SECOND_WAY, seeds=(10,)),
     Guard("run-forgetting", replaced(Failures, "forgotten_by", lambda *_: []), _run, ("recovery",), seeds=(36,)),
-    Guard("run-order", replaced(Order, "turn", _nothing), _run, _SECOND_WAY, seeds=(10,)),
+    Guard("run-order", replaced(ResultOrder, "turn", _nothing), _run, _SECOND_WAY, seeds=(10,)),
     Guard("run-counts", replaced(Counts, "_take", lambda *_: 1), _run, _SECOND_WAY, seeds=(6,)),
     Guard("run-counts-after-done", replaced(Wanted, "fits", lambda *_: True), _run, _SECOND_WAY, seeds=(5,)),
     Guard("run-children", replaced(ChildCall, "keep", _nothing), _run, _SECOND_WAY, seeds=(6,)),

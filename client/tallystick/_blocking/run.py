@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from tallystick.errors import Invalid, Unavailable, Undecided
-from tallystick.runs.calls import check_not_generator, is_async
+from tallystick.runs.step_function import check_not_generator, is_async
 
 if TYPE_CHECKING:
     from tallystick._blocking.portal import Portal

@@ -52,25 +52,21 @@ from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
-from tallystick.runs.calls import check_not_generator, is_async
-from tallystick.runs.holder import holder_name
-from tallystick.runs.lease import RunLease
+from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
+from tallystick.runs.large_results import looks_like_reference
+from tallystick.runs.lease import RunLease, holder_name
+from tallystick.runs.lifecycle import Execution, Runs, Submit
 from tallystick.runs.pause import Pause, PauseGrants, PauseLeases
 from tallystick.runs.questions import Questions
-from tallystick.runs.runs import Execution, Runs, Submit
 from tallystick.runs.scope import CURRENT, record_use
+from tallystick.runs.step_function import check_not_generator, is_async
+from tallystick.runs.steps import StepChange, StepOperations, StepRequests, Steps
 from tallystick.runs.threads import RunExecutor
+from tallystick.runs.turn import OnOpen, Turn
 from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot, as_model, as_state
 from tallystick.schemas.version_cache import has_no_state
-from tallystick.steps.arguments import StepArguments
-from tallystick.steps.change import StepChange, StepOperations
-from tallystick.steps.large_results import looks_like_reference
-from tallystick.steps.requests import StepRequests
-from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed, StepPolicy, run_step
-from tallystick.steps.steps import Steps
-from tallystick.steps.turn import OnOpen, Turn
 from tallystick.v1 import common_pb2, reads_pb2
 
 DEFAULT_TAIL: Final = 100

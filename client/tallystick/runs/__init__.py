@@ -1,4 +1,4 @@
-"""Runs: functions whose steps keep their results until the run has ended, and happen once.
+"""Runs and steps. A step is a side effect that happens once; a run is a function whose steps keep their results.
 
 Example:
     @tallystick.step
@@ -11,8 +11,17 @@ Example:
 
     with tallystick.sync.connect("127.0.0.1:7420", namespace="demo") as client:
         client.agent("support").run(support, tickets)
+
+The modules, from the program down to the nodes:
+
+    the decorator   step_decorator, step_function, retry, json_conversion, state
+    a run           lifecycle (begins and ends it), run (makes its calls), scope, threads, child_runs, lease, pause,
+                    questions, pitfalls (warnings), frames
+    continuing it   identity (stored names), equal_calls, outcomes, failures, stored_errors, notes, recorded_arguments
+    stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
+                    turn
 """
 
-from tallystick.runs.decorator import step
+from tallystick.runs.step_decorator import step
 
 __all__ = ["step"]

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import re
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
@@ -16,7 +19,6 @@ from typing import Final, Self, TypeAlias
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import Lease
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
-from tallystick.runs.holder import place_of
 
 log = logging.getLogger(__name__)
 
@@ -25,6 +27,9 @@ MakeLease: TypeAlias = Callable[[WriteEpoch, float], Lease]
 
 _WAIT_S: Final = 3600.0
 """How long one attempt to acquire the lease waits. There is always another one."""
+
+_HOLDER: Final = re.compile(r"(?s).*@(?P<host>[^@]*):(?P<pid>\d+)#[^#]*")
+_HOLDER_PART_CHARS: Final = 50
 
 
 class RunLease:
@@ -143,3 +148,14 @@ class RunLease:
         if self._lease is None:
             raise RuntimeError("the lease was not acquired")
         return self._lease
+
+
+def holder_name(actor: str, key: str) -> str:
+    """Return the name of a holder in this process, as `run@HOST:PID#KEY`. `key` makes it unique."""
+    return f"{actor[:_HOLDER_PART_CHARS] or 'run'}@{socket.gethostname()[:_HOLDER_PART_CHARS]}:{os.getpid()}#{key[:16]}"
+
+
+def place_of(holder: str) -> str:
+    """Return the process and host of a holder, for people; the holder's name if it is not one of a run."""
+    found = _HOLDER.fullmatch(holder)
+    return f"process {found['pid']} on {found['host']}" if found else repr(holder)

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias, cast
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
-from tallystick.runs.arguments import CallArguments
+from tallystick.runs.agent_step import NOT_BEGUN
+from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
-from tallystick.steps.run_step import NOT_BEGUN
-from tallystick.steps.values import StepStatus
+from tallystick.runs.step_values import StepStatus
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -26,7 +26,7 @@ Change: TypeAlias = "Callable[[], Sequence[Operation] | None]"
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class StoredStep:
     """A step that was begun before.
 
     Attributes:
@@ -82,7 +82,7 @@ class RunLog(Protocol):
     async def state(self) -> JSON:
         """Return the agent's state."""
 
-    async def find(self, name: str) -> Begun | None:
+    async def find(self, name: str) -> StoredStep | None:
         """Return a step that was begun before, or None."""
 
 
@@ -147,13 +147,13 @@ class AgentLog:
         """Return the agent's state, in the schema version of the program."""
         return await self._agent.steps.kept_state.get(lambda: self._agent.rehydrate(tail=0))
 
-    async def find(self, name: str) -> Begun | None:
+    async def find(self, name: str) -> StoredStep | None:
         """Return a step that was begun before; None if there is none, or if its effect surely did not happen.
 
         Only the holder of the lease writes steps, so a read that includes its own writes is enough.
         """
         if self._agent.steps.loaded(name) is not None:
-            return Begun(is_completed=True, result=await self._agent.step(name, _unreachable))
+            return StoredStep(is_completed=True, result=await self._agent.step(name, _unreachable))
         try:
             step = await self._agent.steps.get(name, consistency=Consistency.SESSION)
         except NotFound as error:
@@ -163,10 +163,10 @@ class AgentLog:
         if step.status is StepStatus.COMPLETED:
             result = await self._agent.steps.results.restored(step.result)
             is_refused = bool(step.refused_change_json)
-            return Begun(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
+            return StoredStep(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
-        return Begun(is_completed=False, arguments=await self._arguments.read(name, step.begun_seq))
+        return StoredStep(is_completed=False, arguments=await self._arguments.read(name, step.begun_seq))
 
     async def _refused_operations(self, name: str) -> list[Operation]:
         """Return the operations of a completed step whose change was refused, to try them again.

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.identity import NOTE, call_name, call_parts
 from tallystick.runs.log import EarlierStep, RunLog, returning
-from tallystick.runs.names import NOTE, call_name, call_parts
 
 FAILURE: Final = "failure"
 WAIT: Final = "wait"

@@ -17,9 +17,9 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
-from tallystick.runs.counts import Origin, Origins, Wanted
-from tallystick.runs.log import Begun, EarlierStep, RunLog, returning
-from tallystick.runs.names import call_name, call_parts
+from tallystick.runs.equal_calls import Origin, Origins, Wanted
+from tallystick.runs.identity import call_name, call_parts
+from tallystick.runs.log import EarlierStep, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, WAIT, Note, Notes
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope
@@ -54,7 +54,7 @@ class Call:
     count: int = 0
     key: str = ""
     cause: str = ""
-    found: Begun | None = None
+    found: StoredStep | None = None
     began: int = 0
     to_forget: list[Note] = field(default_factory=list)
 

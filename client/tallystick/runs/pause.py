@@ -35,7 +35,7 @@ from tallystick.errors import Compacted, Conflict, Reason, StaleOwner, Tallystic
 from tallystick.leases.lease import DEFAULT_TTL_S, Lease
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
-from tallystick.runs.holder import holder_name, place_of
+from tallystick.runs.lease import holder_name, place_of
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
 POLL_S: Final = 1.0

@@ -1,4 +1,4 @@
-"""Open questions: stored until they are answered, and answered once, by any client.
+"""Questions to people: stored until they are answered, and answered once, by any client.
 
 Each question is the log of an agent of its own, `tallystick.questions/AGENT/ID`, where AGENT is a digest. Its first
 entry is the question and its second one the answer. Both are appended with the expected end of the log, so of two
@@ -9,26 +9,37 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import logging
+import math
 import shlex
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
 from tallystick._cluster.listings import agent_pages
 from tallystick._model.events import MutationEvent
-from tallystick._model.json import JSON, JSONLike, encode
+from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.watch import current_revision, watch
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
-from tallystick.runs.question import QUESTION_BYTES, Question, check_answer
+from tallystick.runs.retry import mark_final
 from tallystick.v1 import state_pb2
 
 if TYPE_CHECKING:
+    from jsonschema_rs import Draft202012Validator
+
     from tallystick.agents.agent import Agent
+
+QUESTION_BYTES: Final = 256 * 1024
+"""Maximum size of a question with its schema, as JSON text. An answer has the same limit."""
+
+_REGEX_BYTES: Final = 1024 * 1024
 
 ID_CHARS: Final = 150
 """Maximum length of the id of a question."""
@@ -36,6 +47,116 @@ ID_CHARS: Final = 150
 _QUESTION: Final = "question"
 _ANSWER: Final = "answer"
 _LAST_UNIX_MS: Final = 253_370_764_800_000  # the year 9999, the last one of `datetime`
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A question that an agent asks a person.
+
+    Attributes:
+        id: names the question; `Client.answer` takes it.
+        agent, branch: the agent that asks.
+        run: the run that asks; "" outside a run.
+        value: the question: a text, or other JSON.
+        response_schema: JSON Schema of the answer; None: yes or no (`True` or `False`).
+        asked_unix_ms: when it was asked, by the clock of the asking program.
+    """
+
+    id: str
+    agent: str
+    branch: str
+    run: str
+    value: JSON
+    response_schema: JSON = None
+    asked_unix_ms: int = 0
+
+    @property
+    def asked(self) -> datetime:
+        """When it was asked."""
+        return to_time(self.asked_unix_ms)
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The agent and the id, which name the question in its namespace."""
+        return self.agent, self.id
+
+    def is_same(self, other: Question) -> bool:
+        """Return whether both ask the same, so that an answer to one counts for the other."""
+        return self.to_json() | {"asked_unix_ms": 0} == other.to_json() | {"asked_unix_ms": 0}
+
+    def to_json(self) -> dict[str, JSON]:
+        """Return the question as it is stored."""
+        return {name: getattr(self, name) for name in self.__dataclass_fields__}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> Question:
+        """Return the question for its stored form. Fields of later versions are left out."""
+        return cls(**{name: stored[name] for name in cls.__dataclass_fields__ if name in stored})
+
+
+def schema_of(schema: Mapping[str, JSONLike] | type | None) -> JSON:
+    """Return the JSON Schema of an answer, for a schema or a type that Pydantic knows.
+
+    Raises:
+        Invalid: it is not a valid schema.
+    """
+    if schema is None:
+        return None
+    if isinstance(schema, Mapping):
+        document = decode(encode(schema))
+    else:
+        from pydantic import TypeAdapter
+
+        document = cast("JSON", TypeAdapter(schema).json_schema())
+    _validator(document)
+    return document
+
+
+def check_answer(question: Question, answer: JSONLike) -> JSON:
+    """Return the answer as JSON, if it fits the question.
+
+    Raises:
+        Invalid: it does not fit, or is too large.
+    """
+    text = encode(answer)
+    value = decode(text)
+    if len(text) > QUESTION_BYTES:
+        raise Invalid(f"the answer has {len(text)} bytes; the limit is {QUESTION_BYTES}", reason=Reason.TOO_LARGE)
+    if question.response_schema is None:
+        if not isinstance(value, bool):
+            raise _unfit(question, "it must be yes or no (True or False)")
+        return value
+    validator = _validator(question.response_schema)
+    if validator is None:
+        raise Invalid("the answer cannot be checked: install jsonschema-rs", metadata={"question": question.id})
+    error = next(validator.iter_errors(value), None)
+    if error is not None:
+        place = "".join(f"/{token}" for token in error.instance_path)
+        raise _unfit(question, f"at {place or 'its root'}: {error.message[:300]}")
+    return value
+
+
+def _unfit(question: Question, why: str) -> Invalid:
+    return Invalid(
+        f"the answer does not fit question {question.id!r}: {why}",
+        reason=Reason.SCHEMA_VIOLATION,
+        metadata={"question": question.id},
+    )
+
+
+def _validator(schema: JSON) -> Draft202012Validator | None:
+    """Return the validator of a schema; None if the library is not installed."""
+    try:
+        from jsonschema_rs import Draft202012Validator, RegexOptions, ValidationError
+    except ImportError:
+        return None
+    options = RegexOptions(size_limit=_REGEX_BYTES, dfa_size_limit=_REGEX_BYTES)
+    try:
+        return Draft202012Validator(cast("Any", schema), offline=True, pattern_options=options)
+    except (ValidationError, ValueError) as error:
+        raise Invalid(f"response_schema is not a JSON Schema: {error!s:.300}", metadata={"field": "schema"}) from None
 
 
 class Questions:
@@ -50,58 +171,26 @@ class Questions:
         self._namespace = namespace
         self._agent = agent
 
-    def command(self, question: Question) -> str:
-        """Return the command line that answers a question."""
-        answer = "yes" if question.response_schema is None else "VALUE"
-        address = self._calls.endpoints.all()[0].address
-        words = ["tallystick", "answer", question.id, answer, "-n", self._namespace, "-e", address]
-        return shlex.join(words)
+    async def ask(self, question: Question, timeout_s: float | None) -> JSON:
+        """Return the answer to a question. The log has the command that answers it.
 
-    async def ask(self, question: Question) -> None:
-        """Store a question, unless it is stored.
+        Nodes don't check answers. If a client has written one that does not fit, the question is asked again.
 
         Raises:
-            AlreadyExists: the agent asks another question with this id.
-            Invalid: the question is too large, or the id is not valid.
+            TimeoutError: there is no answer in time.
         """
-        if self._calls.guard is not None:  # as it is stored, to compare it with a stored one
-            question = Question.from_json(self._calls.guard.redaction.value(question.to_json(), keep_types=True))
-        size_bytes = len(encode(question.to_json()))
-        if size_bytes > QUESTION_BYTES:
-            raise Invalid(
-                f"the question has {size_bytes} bytes; the limit is {QUESTION_BYTES}",
-                reason=Reason.TOO_LARGE,
-                metadata={"limit": str(QUESTION_BYTES)},
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        answer = await self._store_and_wait(question, timeout_s)
+        while not _fits(question, answer):
+            logger.warning(
+                "the answer to question %s of agent %s does not fit, and is dropped", question.id, question.agent
             )
-        if len(question.id) > ID_CHARS:
-            raise Invalid(f"the id of a question has at most {ID_CHARS} characters", reason=Reason.INVALID_NAME)
-        log = self._agent(question_log(question.agent, question.id))
-        with suppress(Conflict):
-            await log.append(asking(question), expected_seq=0)
-            return
-        stored, _ = await self._read(log, question.id)
-        if not stored.is_same(question):
-            raise AlreadyExists(
-                f"agent {question.agent!r} asks another question with the id {question.id!r}",
-                reason=Reason.QUESTION_EXISTS,
-                metadata={"question": question.id},
-            )
-
-    async def wait(self, agent: str, question_id: str, timeout_s: float | None) -> JSON:
-        """Wait for the answer and return it. With `timeout_s=0`, only look.
-
-        Raises:
-            TimeoutError: there is none yet.
-            NotFound: the question was withdrawn.
-        """
-        name = question_log(agent, question_id)
-        log = self._agent(name)
-        state, revision = await self._state(log, question_id)
-        async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
-            while _ANSWER not in state:
-                await self._next_event(name, revision)
-                state, revision = await self._state(log, question_id)
-        return state[_ANSWER]
+            await self.withdraw(question.agent, question_id=question.id)
+            waited_s = loop.time() - began_s
+            again = replace(question, asked_unix_ms=question.asked_unix_ms + math.ceil(waited_s * 1000))
+            answer = await self._store_and_wait(again, timeout_s and max(0.0, timeout_s - waited_s))
+        return answer
 
     async def answer(
         self, question_id: str, answer: JSONLike, agent: str | None, timeout_s: float | None, cause: str = ""
@@ -136,16 +225,6 @@ class Questions:
         for question in await self._open(agent, timeout_s, limit):
             yield question
 
-    async def _open(self, agent: str | None, timeout_s: float | None, limit: int | None = None) -> list[Question]:
-        found = []
-        names = self._names(agent, timeout_s) if limit is None else self._oldest_names(agent, timeout_s, limit)
-        async for name in names:
-            with suppress(NotFound):  # it has just ended
-                question, is_answered = await self._read(self._agent(name), _id_in(name))
-                if not is_answered:
-                    found.append(question)
-        return sorted(found, key=lambda question: (question.asked_unix_ms, question.id))
-
     async def follow(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[Question, None]:
         """Yield the questions without an answer, and then each new one."""
         while True:
@@ -158,7 +237,7 @@ class Questions:
             with suppress(Compacted):  # the watch was behind: list them again
                 async with aclosing(watch(self._calls, request, revision, timeout_s)) as events:
                     async for event in events:
-                        asked = _asked(event) if isinstance(event, MutationEvent) else None
+                        asked = _question_in(event) if isinstance(event, MutationEvent) else None
                         if asked is not None and (asked.key, asked.asked_unix_ms) not in known:
                             yield asked
 
@@ -177,6 +256,79 @@ class Questions:
                     await log.delete()
                     count += 1
         return count
+
+    async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
+        await self._store(question)
+        logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(question))
+        try:
+            return await self._wait(question.agent, question.id, timeout_s)
+        except TimeoutError:
+            error = TimeoutError(f"question {question.id!r} has no answer yet; it stays open")
+            mark_final(error)
+            raise error from None
+
+    async def _store(self, question: Question) -> None:
+        """Store a question, unless it is stored.
+
+        Raises:
+            AlreadyExists: the agent asks another question with this id.
+            Invalid: the question is too large, or the id is not valid.
+        """
+        if self._calls.guard is not None:  # as it is stored, to compare it with a stored one
+            question = Question.from_json(self._calls.guard.redaction.value(question.to_json(), keep_types=True))
+        size_bytes = len(encode(question.to_json()))
+        if size_bytes > QUESTION_BYTES:
+            raise Invalid(
+                f"the question has {size_bytes} bytes; the limit is {QUESTION_BYTES}",
+                reason=Reason.TOO_LARGE,
+                metadata={"limit": str(QUESTION_BYTES)},
+            )
+        if len(question.id) > ID_CHARS:
+            raise Invalid(f"the id of a question has at most {ID_CHARS} characters", reason=Reason.INVALID_NAME)
+        log = self._agent(question_log(question.agent, question.id))
+        with suppress(Conflict):
+            await log.append(asking(question), expected_seq=0)
+            return
+        stored, _ = await self._read(log, question.id)
+        if not stored.is_same(question):
+            raise AlreadyExists(
+                f"agent {question.agent!r} asks another question with the id {question.id!r}",
+                reason=Reason.QUESTION_EXISTS,
+                metadata={"question": question.id},
+            )
+
+    async def _wait(self, agent: str, question_id: str, timeout_s: float | None) -> JSON:
+        """Wait for the answer and return it. With `timeout_s=0`, only look.
+
+        Raises:
+            TimeoutError: there is none yet.
+            NotFound: the question was withdrawn.
+        """
+        name = question_log(agent, question_id)
+        log = self._agent(name)
+        state, revision = await self._state(log, question_id)
+        async with asyncio.timeout(timeout_s if _ANSWER not in state else None):
+            while _ANSWER not in state:
+                await self._next_event(name, revision)
+                state, revision = await self._state(log, question_id)
+        return state[_ANSWER]
+
+    def _command(self, question: Question) -> str:
+        """Return the command line that answers a question."""
+        answer = "yes" if question.response_schema is None else "VALUE"
+        address = self._calls.endpoints.all()[0].address
+        words = ["tallystick", "answer", question.id, answer, "-n", self._namespace, "-e", address]
+        return shlex.join(words)
+
+    async def _open(self, agent: str | None, timeout_s: float | None, limit: int | None = None) -> list[Question]:
+        found = []
+        names = self._names(agent, timeout_s) if limit is None else self._oldest_names(agent, timeout_s, limit)
+        async for name in names:
+            with suppress(NotFound):  # it has just ended
+                question, is_answered = await self._read(self._agent(name), _id_in(name))
+                if not is_answered:
+                    found.append(question)
+        return sorted(found, key=lambda question: (question.asked_unix_ms, question.id))
 
     async def _names(self, agent: str | None, timeout_s: float | None) -> AsyncGenerator[str, None]:
         listed = agent_pages(
@@ -223,7 +375,7 @@ class Questions:
                 await anext(events)
 
 
-def _asked(event: MutationEvent) -> Question | None:
+def _question_in(event: MutationEvent) -> Question | None:
     """Return the question that an event stores, or None."""
     stored = event.mutation.operations[0].value if event.mutation.seq == 1 and event.mutation.operations else None
     return _question_of(stored)
@@ -265,3 +417,11 @@ def _not_found(question_id: str) -> NotFound:
         reason=Reason.QUESTION_NOT_FOUND,
         metadata={"question": question_id},
     )
+
+
+def _fits(question: Question, answer: JSON) -> bool:
+    try:
+        check_answer(question, answer)
+    except Invalid as error:
+        return error.reason is not Reason.SCHEMA_VIOLATION  # Without the library for schemas, it cannot be checked.
+    return True

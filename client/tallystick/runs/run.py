@@ -26,23 +26,30 @@ from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.runs import pitfalls
-from tallystick.runs.calls import EFFECT_KEY, STATE, StepCall, StepFunction, has_other_closure
 from tallystick.runs.frames import calling_frame
+from tallystick.runs.identity import (
+    ASK,
+    ONCE,
+    call_digest,
+    call_name,
+    ended_name,
+    former_name,
+    module_name,
+    twin_modules,
+)
 from tallystick.runs.log import returning
-from tallystick.runs.names import ASK, ONCE, call_name, ended_name, former_name, module_name, twin_modules
 from tallystick.runs.outcomes import Call, Outcomes
-from tallystick.runs.question import Question
+from tallystick.runs.questions import Question
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller, Scope, outside_runs
-from tallystick.runs.state import StepState
-from tallystick.runs.state_copy import SpareCopies
+from tallystick.runs.state import STATE, SpareCopies, StepState
+from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction, has_other_closure
 
 if TYPE_CHECKING:
-    from tallystick.runs.asking import Asking
     from tallystick.runs.log import RunLog
     from tallystick.secrets.guard import Guard
 
-Invoke: TypeAlias = "Callable[[Scope, StepCall, Mapping[str, object]], Awaitable[JSON]]"
+Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"
 """Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
 
 _UNKNOWN: Final = frozenset({Reason.STEP_AMBIGUOUS, Reason.STEP_FAILED})
@@ -60,6 +67,20 @@ class RunEnvironment(Protocol):
 
     def unix_ms(self) -> int:
         """Return the wall clock time in milliseconds since 1970."""
+
+
+class RunQuestions(Protocol):
+    """Asks people for a run."""
+
+    async def ask(self, question: Question, timeout_s: float | None) -> JSON:
+        """Return the answer to a question.
+
+        Raises:
+            TimeoutError: there is none in time.
+        """
+
+    async def withdraw(self, agent: str, *, branch: str, run: str) -> object:
+        """End the questions of a run."""
 
 
 class Run:
@@ -80,8 +101,8 @@ class Run:
         agent: tuple[str, str, str],
         name: str,
         log: RunLog,
-        questions: Asking,
-        outside: RunEnvironment,
+        questions: RunQuestions,
+        environment: RunEnvironment,
         submit: Submit[JSON],
         gate: PauseGate,
         guard: Guard | None = None,
@@ -97,7 +118,7 @@ class Run:
         self.submit: Final = submit
         self._log = log
         self._questions = questions
-        self._outside = outside
+        self._environment = environment
         self._gate = gate
         self._guard = guard
         self._sleep = sleep
@@ -118,13 +139,9 @@ class Run:
                 f"{call.step.label} is a plain function, which would block the event loop: "
                 f"use `await asyncio.to_thread({call.step.label.rpartition('.')[2]}, ...)`"
             )
-
-        def plain(inner: Scope, current: StepCall, filled: Mapping[str, object]) -> JSON:
-            return current.run_plain(inner, filled)
-
         caller = scope.caller(is_thread=True)
         result = run_with_callbacks(
-            self.loop, self.submit, lambda here: self.call(caller, call, cast("Invoke", here(plain)))
+            self.loop, self.submit, lambda here: self._call(caller, call, cast("Invoke", here(StepCall.run_plain)))
         )
         return call.step.types.convert("return", result)
 
@@ -139,32 +156,8 @@ class Run:
                 f"{call.step.label} is a coroutine function, and this run is not on its event loop: "
                 "use tallystick.connect and `async def`, or make it a plain function"
             )
-
-        async def on_loop(inner: Scope, current: StepCall, filled: Mapping[str, object]) -> JSON:
-            return await current.run_async(inner, filled)
-
-        return call.step.types.convert("return", await self.call(scope.caller(is_thread=False), call, on_loop))
-
-    async def call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
-        """Run a step, or return its result if it is known."""
-        self.check_running()
-        step = step_call.step
-        if step.takes_state and caller.scope.has_state:
-            raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
-        self._has_steps = True
-        if self._own_use:
-            pitfalls.used_agent_outside_steps(self._own_use)
-        with outside_runs():
-            identify = self._once_call if step.once_per else self._plain_call
-            call = await self.outcomes.recall(identify(caller, step_call))
-            if call.is_kept:
-                return call.result
-            async with self.outcomes.making(call), self._has_state if step.takes_state else nullcontext():
-                try:
-                    return await self._make(call, step_call, invoke)
-                except GiveUp as given_up:
-                    error = given_up.error
-                raise error
+        result = await self._call(scope.caller(is_thread=False), call, StepCall.run_async)
+        return call.step.types.convert("return", result)
 
     def is_done_from_thread(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
         """Do the same as `is_done`, on another thread than that of the event loop."""
@@ -199,7 +192,7 @@ class Run:
             if call.is_kept:
                 return call.result
             async with self.outcomes.making(call, is_poll=timeout_s == 0):
-                left_s = await self.outcomes.time_left_s(call, timeout_s, self._outside.unix_ms())
+                left_s = await self.outcomes.time_left_s(call, timeout_s, self._environment.unix_ms())
                 asked = self._question(call.name, value, response_schema)
                 if question_id is not None:  # It outlives the run.
                     asked = replace(asked, id=question_id, run="")
@@ -216,7 +209,8 @@ class Run:
     async def end(self) -> None:
         """Record that the run has ended, and withdraw its questions."""
         self.has_ended = True
-        await self._questions.withdraw(self.agent, self.name)
+        _, agent, branch = self.agent
+        await self._questions.withdraw(agent, branch=branch, run=self.name)
         await self._log.step(ended_name(self.name), returning(None), repeats=True)
 
     def check_running(self) -> None:
@@ -224,16 +218,37 @@ class Run:
         if self.has_ended:
             raise RuntimeError("the run has ended: wait for its threads and tasks before its function returns")
 
+    async def _call(self, caller: Caller, step_call: StepCall, invoke: Invoke) -> JSON:
+        """Run a step, or return its result if it is known."""
+        self.check_running()
+        step = step_call.step
+        if step.takes_state and caller.scope.has_state:
+            raise RuntimeError(f"{step.label} takes the state inside a step that has it: pass it on as an argument")
+        self._has_steps = True
+        if self._own_use:
+            pitfalls.used_agent_outside_steps(self._own_use)
+        with outside_runs():
+            identify = self._once_call if step.once_per else self._plain_call
+            call = await self.outcomes.recall(identify(caller, step_call))
+            if call.is_kept:
+                return call.result
+            async with self.outcomes.making(call), self._has_state if step.takes_state else nullcontext():
+                try:
+                    return await self._make(call, step_call, invoke)
+                except GiveUp as given_up:
+                    error = given_up.error
+                raise error
+
     def _plain_call(self, caller: Caller, call: StepCall) -> Call:
         step, inside = call.step, caller.scope.inside
         if step.name is not None:
-            return Call(caller, step.label, digest_of([step.label, inside, call.given]))
+            return Call(caller, step.label, call_digest(step.label, inside, call.given))
         label = step.label
         if (former := former_name(step.function)) and self.outcomes.origins.has(
-            digest_of([former, inside, call.given])
+            call_digest(former, inside, call.given)
         ):
             label = former
-        digest = digest_of([label, inside, call.given])
+        digest = call_digest(label, inside, call.given)
         return Call(caller, label, digest, module=module_name(step.function), twins=twin_modules(step.function))
 
     def _once_call(self, caller: Caller, call: StepCall) -> Call:
@@ -317,7 +332,7 @@ class Run:
         """Return the question whose answer is kept under a name."""
         _, agent, branch = self.agent
         question_id = digest_of([agent, branch, name])[:_ID_CHARS]
-        return Question(question_id, agent, branch, self.name, value, response_schema, self._outside.unix_ms())
+        return Question(question_id, agent, branch, self.name, value, response_schema, self._environment.unix_ms())
 
     async def _attempt(
         self, call: Call, step_call: StepCall, invoke: Invoke, *, repeats: bool = True, keeps_arguments: bool = False
@@ -329,7 +344,7 @@ class Run:
         async def run_function(filled: Mapping[str, object]) -> JSON:
             inner = Scope(self, call.name, has_state=has_state or scope.has_state)
             try:
-                result = await invoke(inner, step_call, filled)
+                result = await invoke(step_call, inner, filled)
             except Exception as error:
                 await self.outcomes.scope_ended(inner, error, call)
                 raise
@@ -368,7 +383,7 @@ class Run:
             try:
                 return await attempt(number - 1)
             except Exception as error:
-                pause_s = retry.pause_s(error, number, self._outside.rng)
+                pause_s = retry.pause_s(error, number, self._environment.rng)
                 if pause_s is None:
                     raise
                 logger.warning(

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import heapq
+import itertools
+import math
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -11,19 +15,25 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
-from tallystick.runs.counts import Counts
+from tallystick.runs.equal_calls import Counts
 from tallystick.runs.failures import Failures
 from tallystick.runs.frames import calling_frame, site_of
-from tallystick.runs.order import Order
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
 
-_ANSWERS: Final = 5
+_DONE_ANSWERS: Final = 5
 """A task keeps the last answer of `done()` for at most this many functions."""
 
+_TURNS: Final = 12
+"""Turns of the event loop before each result. They let tasks that were just created make their calls, and let the last
+result reach whoever waits for it: each level of `gather`, `wait` or `wait_for` takes up to three."""
 
-class _Answer(NamedTuple):
+_HOLD_S: Final = 5.0
+"""The longest hold. Its call may be waiting for a lease that one of the held calls has."""
+
+
+class _DoneAnswer(NamedTuple):
     label: str
     step: str
     is_done: bool
@@ -46,7 +56,7 @@ class Scope:
         self.inside: Final = inside
         self.has_state: Final = has_state
         self.counts: Final = Counts()
-        self.order: Final = Order()
+        self.order: Final = ResultOrder()
         self.failures: Final = Failures()
         self.open_questions: Final[dict[tuple[str, str], int]] = {}
         self.asked_done: Final[set[str]] = set()
@@ -65,7 +75,7 @@ class Scope:
         self.asked_done.add(digest_of(step))
         scope, answers = _LAST_DONE.get() or (None, ())
         around = takewhile(lambda each: each.label != label, answers if scope is self else ())
-        _LAST_DONE.set((self, (*around, _Answer(label, digest_of(step), is_done))[-_ANSWERS:]))
+        _LAST_DONE.set((self, (*around, _DoneAnswer(label, digest_of(step), is_done))[-_DONE_ANSWERS:]))
 
     def caller(self, *, is_thread: bool) -> Caller:
         """Describe the code that is making a call. It must be called in that code's context."""
@@ -83,7 +93,7 @@ class Caller:
 
     Attributes:
         handling: the exception for which it is in an `except` or `finally` block, or None.
-        asked, is_done, site, within: as in `counts.Wanted`.
+        asked, is_done, site, within: as in `equal_calls.Wanted`.
     """
 
     scope: Scope
@@ -125,4 +135,76 @@ def _entered(scope: Scope | None) -> Iterator[None]:
 CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
 """The scope of the running code; None outside a run."""
 
-_LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_Answer, ...]] | None]] = ContextVar("tallystick_done", default=None)
+_LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_DoneAnswer, ...]] | None]] = ContextVar(
+    "tallystick_done", default=None
+)
+
+
+class ResultOrder:
+    """Returns kept results in the order in which their calls completed, so that the same call wins a race again.
+
+    Only the calls of one scope that have been made are ordered. Nothing waits for a call that the code may never make.
+    """
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count()
+        self._looking: dict[int, None] = {}
+        self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
+        self._holds: dict[object, asyncio.TimerHandle] = {}
+        self._turns_left = 0
+        self._is_turning = False
+
+    @contextmanager
+    def looking(self) -> Iterator[None]:
+        """Hold back all results while a call finds out whether it has one, since that may be an earlier one."""
+        number = next(self._numbers)
+        self._looking[number] = None
+        try:
+            yield
+        finally:
+            del self._looking[number]
+            self._start()
+
+    def hold(self, holder: object) -> None:
+        """Hold back all results until `release`, since the call whose turn it is can't return at once."""
+        self._holds[holder] = asyncio.get_running_loop().call_later(_HOLD_S, self.release, holder)
+
+    def release(self, holder: object) -> None:
+        """End a `hold`."""
+        if (timer := self._holds.pop(holder, None)) is not None:
+            timer.cancel()
+            self._start()
+
+    def now(self) -> int:
+        """Return a mark for `after_kept`."""
+        return next(self._numbers)
+
+    async def turn(self, seq: float) -> None:
+        """Wait until the result that was stored at this seq may be returned."""
+        released = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (seq, next(self._numbers), released))
+        self._start()
+        await released
+
+    async def after_kept(self, began: int) -> None:
+        """Let a call that was really made return after those that were waiting for kept results when it `began`."""
+        if self._waiting or self._holds or next(iter(self._looking), math.inf) < began:
+            await self.turn(math.inf)
+
+    def _start(self) -> None:
+        self._turns_left = _TURNS
+        if self._waiting and not self._is_turning:
+            self._is_turning = True
+            asyncio.get_running_loop().call_soon(self._turn)
+
+    def _turn(self) -> None:
+        if self._turns_left:
+            self._turns_left -= 1
+            asyncio.get_running_loop().call_soon(self._turn)
+            return
+        self._is_turning = False
+        if not (self._looking or self._holds):
+            _, _, released = heapq.heappop(self._waiting)
+            if not released.done():
+                released.set_result(None)
+            self._start()

@@ -19,12 +19,12 @@ from tallystick._blocking.portal import Portal
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
-from tallystick.runs.calls import check_not_generator, is_async
-from tallystick.runs.log import Begun, Change, Effect
-from tallystick.runs.question import Question, check_answer, schema_of
+from tallystick.runs.log import Change, Effect, StoredStep
+from tallystick.runs.questions import Question, check_answer, schema_of
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.step_function import check_not_generator, is_async
 from tallystick.runs.threads import RunExecutor, watching_threads
 
 ResultT = TypeVar("ResultT")
@@ -204,8 +204,8 @@ class _Memory:
     async def state(self) -> JSON:
         return decode(encode(self._state))
 
-    async def find(self, name: str) -> Begun | None:
-        return Begun(is_completed=True, result=decode(self._results[name])) if name in self._results else None
+    async def find(self, name: str) -> StoredStep | None:
+        return StoredStep(is_completed=True, result=decode(self._results[name])) if name in self._results else None
 
 
 class _Outside:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from tallystick import Step
 from tallystick._model.step_names import RunStep, run_step_of
-from tallystick.runs.names import ONCE
+from tallystick.runs.identity import ONCE
 
 _DIGEST_CHARS = 8
 

@@ -12,7 +12,7 @@ from rich.text import Text
 from tallystick import Step, StepStatus
 from tallystick._model.step_names import is_bookkeeping, is_error, readable_name
 from tallystick._util.printable import one_line
-from tallystick.steps.values import SETTLED, StepError
+from tallystick.runs.step_values import SETTLED, StepError
 from tallystick_node.cli import json_records
 from tallystick_node.cli.branches import branch_option
 from tallystick_node.cli.connection import AGENT, Connection, connection_options

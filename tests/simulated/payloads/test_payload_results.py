@@ -23,7 +23,7 @@ from tallystick import (
     StepStatus,
     ops,
 )
-from tallystick.steps import large_results
+from tallystick.runs import large_results
 from tallystick.testing import SimCluster
 
 T = TypeVar("T")

@@ -10,14 +10,14 @@ import pytest
 
 import tallystick
 from tallystick import JSON, Agent, Client, Invalid, PayloadRef, ops
-from tallystick.runs import arguments, calls
-from tallystick.runs.arguments import CALL
+from tallystick.runs import recorded_arguments, step_function
+from tallystick.runs.recorded_arguments import CALL
 from tallystick.testing import SimCluster
 
 
 @pytest.fixture(autouse=True)
 def _own_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "_names", {})
+    monkeypatch.setattr(step_function, "_names", {})
 
 
 @pytest.fixture
@@ -213,7 +213,7 @@ def test_a_new_run_continues_the_differences_of_the_last() -> None:
 
 
 def test_a_complete_copy_is_never_far_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arguments, "CHAIN_ENTRIES", 7)
+    monkeypatch.setattr(recorded_arguments, "CHAIN_ENTRIES", 7)
 
     async def scenario(client: Client) -> None:
         service, agent = Service(), client.agent("a")
@@ -246,7 +246,7 @@ def test_a_payload_in_a_difference_is_kept() -> None:
 
 
 def test_arguments_above_the_limit_are_refused_before_the_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arguments, "RESULT_BYTES", 10_000)
+    monkeypatch.setattr(recorded_arguments, "RESULT_BYTES", 10_000)
 
     async def scenario(client: Client) -> None:
         service = Service()

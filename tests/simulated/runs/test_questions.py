@@ -14,7 +14,7 @@ import tallystick
 from tallystick import Agent, AlreadyExists, Client, Conflict, Invalid, NotFound, Question, Reason, Revision, ops
 from tallystick._model.listings import QUESTIONS
 from tallystick.runs import questions
-from tallystick.runs.question import QUESTION_BYTES
+from tallystick.runs.questions import QUESTION_BYTES
 from tallystick.testing import SimCluster
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.questions import _answer, _list

@@ -11,9 +11,9 @@ import pytest
 
 import tallystick
 from tallystick import Agent, Client, StaleOwner, StepStatus, ops, supervise
-from tallystick.runs import calls
-from tallystick.runs.arguments import CALL
-from tallystick.steps.run_step import NOT_BEGUN
+from tallystick.runs import step_function
+from tallystick.runs.agent_step import NOT_BEGUN
+from tallystick.runs.recorded_arguments import CALL
 from tallystick.testing import SimCluster
 
 TTL_S = 5.0
@@ -21,7 +21,7 @@ TTL_S = 5.0
 
 @pytest.fixture(autouse=True)
 def _own_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "_names", {})
+    monkeypatch.setattr(step_function, "_names", {})
 
 
 class Killed(BaseException):

@@ -24,8 +24,8 @@ from tallystick import (
     Unavailable,
     ops,
 )
+from tallystick.runs.steps import StepChange
 from tallystick.schemas import Known
-from tallystick.steps import change as step_change
 from tallystick.testing import SimCluster
 from tallystick_node.api.steps import StepService
 from tests.simulated.agents.test_older_clients import reading
@@ -132,7 +132,7 @@ def test_of_two_that_make_a_refused_change_at_once_one_does() -> None:
         await asyncio.gather(*(client.agent("shop").step("pay-7", bank.pay, change=ops.increment("/n")) for _ in "abc"))
         begun = await agent.steps.get("pay-7")
         changes = agent.steps.changes
-        later = step_change.StepChange(ops.increment("/n"))
+        later = StepChange(ops.increment("/n"))
         await changes.make_postponed(begun, later, cause="", timeout_s=None)
         assert (await agent.read()).state == {"n": 1} and bank.paid == ["7"]
 

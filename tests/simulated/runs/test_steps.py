@@ -12,7 +12,8 @@ import pytest
 
 from tallystick import Agent, Conflict, Happened, Invalid, NotFound, Reason, StaleOwner, Step, StepStatus, ops
 from tallystick._model.json import JSON
-from tallystick.steps import StepError, large_results
+from tallystick.runs import large_results
+from tallystick.steps import StepError
 from tallystick.testing import SimCluster
 from tallystick.v1 import step_pb2
 from tallystick_node.api.steps import StepServicer
@@ -424,7 +425,7 @@ def _older(list_steps: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable
 def test_steps_run_side_by_side_and_are_loaded_when_the_agent_is_resumed(
     monkeypatch: pytest.MonkeyPatch, is_older: bool
 ) -> None:
-    monkeypatch.setattr("tallystick.steps.steps.PAGE", 7)
+    monkeypatch.setattr("tallystick.runs.steps.PAGE", 7)
     if is_older:
         monkeypatch.setattr(StepServicer, "ListSteps", _older(StepServicer.ListSteps))
 

@@ -26,7 +26,7 @@ from tallystick.integrations.langgraph import reading, refusals
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.saver import TallystickSaver
-from tallystick.steps.run_step import Effect, OnAmbiguous, OnFailed
+from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 
 T = TypeVar("T")
 

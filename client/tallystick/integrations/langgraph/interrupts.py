@@ -32,8 +32,16 @@ from tallystick.integrations.langgraph.approvals import approval_schema
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.state import Cache, read_state
 from tallystick.integrations.langgraph.writes import TaskWrites
-from tallystick.runs.question import QUESTION_BYTES, Question, check_answer, schema_of
-from tallystick.runs.questions import ID_CHARS, asking, question_log, stored_question
+from tallystick.runs.questions import (
+    ID_CHARS,
+    QUESTION_BYTES,
+    Question,
+    asking,
+    check_answer,
+    question_log,
+    schema_of,
+    stored_question,
+)
 
 HIDDEN: Final = "(encrypted: read it with the graph's get_state)"
 """The text of questions if checkpoints are encrypted."""

@@ -6,7 +6,7 @@ import uuid
 from typing import Final
 
 from tallystick import JSON, Agent, Consistency, StateDigest, Step, StepStatus, Undecided
-from tallystick.steps.values import SETTLED, StepError
+from tallystick.runs.step_values import SETTLED, StepError
 from tallystick_node.console.actions.refusal import NotSent
 
 SETTLE_CAUSE: Final = "console:settle"

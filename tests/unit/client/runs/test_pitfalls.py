@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tallystick import GiveUp, Invalid, step
-from tallystick.runs import calls
+from tallystick.runs import step_function
 from tallystick.testing import run
 
 pytestmark = pytest.mark.usefixtures("run_warnings")
@@ -167,7 +167,7 @@ def test_the_refusal_of_a_renamed_step_names_the_way_out():
     step(name="answer")(send)
     with pytest.raises(Invalid, match="restart the kernel"):
         step(name="answer")(send_answer)
-    assert list(calls._names) == ["answer"]
+    assert list(step_function._names) == ["answer"]
 
 
 def test_the_caller_gets_the_error_of_giving_up_with_and_without_a_run():

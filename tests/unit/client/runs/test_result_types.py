@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, SecretStr, model_validator
 
 import tallystick
 from tallystick import Invalid, PayloadRef
-from tallystick.runs.values import Types
+from tallystick.runs.json_conversion import Types
 from tallystick.schemas.pydantic_models import as_model, as_state
 from tallystick.schemas.unknown_fields import keep_unknown_fields
 from tallystick.testing import run

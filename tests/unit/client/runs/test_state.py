@@ -15,9 +15,8 @@ from typing_extensions import TypedDict
 from tallystick import Invalid
 from tallystick.history.diff import canonical
 from tallystick.outbox.apply_operations import apply_operation
-from tallystick.runs.state import StepState
-from tallystick.runs.state_copy import SpareCopies
-from tallystick.runs.values import Types, to_json
+from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.state import SpareCopies, StepState
 
 
 class Item(BaseModel):

@@ -10,13 +10,13 @@ import pytest
 
 import tallystick
 from tallystick import Invalid
-from tallystick.runs import calls
+from tallystick.runs import step_function
 from tallystick.runs.retry import RetryPolicy
 
 
 @pytest.fixture(autouse=True)
 def _own_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "_names", {})
+    monkeypatch.setattr(step_function, "_names", {})
 
 
 def send(ticket: int, answer: str) -> str:
@@ -66,7 +66,7 @@ def test_a_call_is_what_the_function_gets() -> None:
     def casual(text: str, tone: str = "casual") -> None: ...
 
     digests = [
-        calls.step_function(function, name=None, once_per=(), attempts=None).call(args, kwargs).digest
+        step_function.step_function(function, name=None, once_per=(), attempts=None).call(args, kwargs).digest
         for function, args, kwargs in [
             (formal, ("a",), {}),
             (formal, ("a", "formal"), {}),

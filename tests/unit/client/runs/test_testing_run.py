@@ -12,13 +12,13 @@ from pydantic import BaseModel
 
 import tallystick
 from tallystick import Invalid
-from tallystick.runs import calls
+from tallystick.runs import step_function
 from tallystick.testing import run
 
 
 @pytest.fixture(autouse=True)
 def _own_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "_names", {})
+    monkeypatch.setattr(step_function, "_names", {})
 
 
 class Answer(BaseModel):

@@ -1,4 +1,4 @@
-"""A text as its difference to an earlier one: exact, and about as large as the change."""
+"""A text as its text_difference to an earlier one: exact, and about as large as the change."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tallystick._model.json import encode
-from tallystick.runs.text_difference import difference, rebuild
+from tallystick.runs.recorded_arguments import rebuild_text, text_difference
 
 MESSAGES = [f'{{"role":"user","content":"{number} {"wörd " * 80}"}}' for number in range(500)]
 OLD = ",".join(MESSAGES[:400])
@@ -25,8 +25,8 @@ OLD = ",".join(MESSAGES[:400])
     ids=["equal", "appended", "shifted", "shortened", "three places"],
 )
 def test_a_small_change_has_a_small_difference(new: str) -> None:
-    pieces = difference(OLD, new)
-    assert rebuild(OLD, pieces) == new
+    pieces = text_difference(OLD, new)
+    assert rebuild_text(OLD, pieces) == new
     assert len(encode(pieces)) < 600
 
 
@@ -39,4 +39,4 @@ def test_any_text_is_rebuilt() -> None:
             at, other = rng.randint(0, len(new)), rng.randint(0, len(old))
             piece = rng.choice([old[other : other + 100], "".join(rng.choices(letters, k=rng.randrange(70)))])
             new = new[:at] + piece + new[at + rng.randrange(100) :]
-        assert rebuild(old, difference(old, new)) == new
+        assert rebuild_text(old, text_difference(old, new)) == new

@@ -15,18 +15,17 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from tallystick._model.digests import DIGEST_CHARS
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, decode, encode
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.history.diff_operations import MUTATION_BYTES
-from tallystick.runs.names import ONCE
-from tallystick.runs.text_difference import difference, rebuild
-from tallystick.steps.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads
+from tallystick.runs.identity import function_in
+from tallystick.runs.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -50,6 +49,15 @@ KEPT_FUNCTIONS: Final = 100
 _CAUSE: Final = "arguments:"
 
 logger = logging.getLogger(__name__)
+
+MATCH_CHARS: Final = 48
+"""Length of the piece that is searched for in the earlier text. Shorter shared parts count as new."""
+
+SEARCHES: Final = 200
+"""Maximum number of such searches for one text. What is left after them counts as new, except for a shared end."""
+
+Piece: TypeAlias = "str | list[int]"
+"""New text, or the start and the end of a part of the earlier one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +99,7 @@ class CallArguments:
             )
         if len(data) <= WHOLE_BYTES:
             return f"{_CAUSE}{await self._append(name, {'arguments': decode(data)})}"
-        function, text = _function_of(name), data.decode()
+        function, text = function_in(name), data.decode()
         last = self._last.get(function) or await self._find_last(function)
         recorded = await self._record_difference(name, text, last) if last is not None else None
         if recorded is None:
@@ -129,7 +137,7 @@ class CallArguments:
 
     async def _record_difference(self, name: str, text: str, last: _Recorded) -> _Recorded | None:
         """Record arguments as a difference. Return None if a complete copy is due."""
-        pieces = difference(last.text, text)
+        pieces = text_difference(last.text, text)
         written = encode(pieces)
         if len(written) > min(last.left_bytes, len(text) // 2, INLINE_BYTES):
             return None
@@ -168,7 +176,7 @@ class CallArguments:
             events = await self._events(max(1, end_seq - SEARCHED_ENTRIES + 1), end_seq)
         except Compacted:  # the log is shorter than that
             events = await self._events(1, end_seq)
-        found = [seq for seq, event in events.items() if _function_of(str(event.get("step"))) == function]
+        found = [seq for seq, event in events.items() if function_in(str(event.get("step"))) == function]
         if not found or end_seq - events[found[-1]].get("first", found[-1]) >= CHAIN_ENTRIES:
             return None
         return await self._load(found[-1])
@@ -191,7 +199,7 @@ class CallArguments:
             return None
         left_bytes = len(text) - sum(len(encode(pieces)) for pieces in chain)
         for pieces in reversed(chain):
-            text = rebuild(text, pieces)
+            text = rebuild_text(text, pieces)
         return None if chain and _digest(text) != events[seq]["digest"] else _Recorded(seq, text, first_seq, left_bytes)
 
     async def _events(self, first_seq: int, last_seq: int) -> dict[int, dict[str, Any]]:
@@ -204,12 +212,56 @@ class CallArguments:
         return events
 
 
-def _function_of(name: str) -> str:
-    """Return the part of a step's name that stands for its function (`names.py`)."""
-    if name.startswith(ONCE):
-        return name.removeprefix(ONCE).partition(":")[0]
-    return name.rsplit(":", 2)[0].rpartition(":")[2]
-
-
 def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:DIGEST_CHARS]
+
+
+def text_difference(old: str, new: str) -> list[Piece]:
+    """Describe `new` by the parts that it shares with `old`, and the new text between them. `rebuild_text` joins them.
+
+    Example:
+        >>> text_difference("a" * 100, "a" * 100 + "b")
+        [[0, 100], 'b']
+    """
+    tail = _shared_before(old, len(old), new, len(new), min(len(old), len(new)))
+    end = len(new) - tail if tail >= MATCH_CHARS else len(new)
+    pieces: list[Piece] = []
+    done = at = old_done = 0
+    for _ in range(SEARCHES):
+        if at + MATCH_CHARS > end:
+            break
+        sought = new[at : at + MATCH_CHARS]
+        if (found := old.find(sought, old_done)) < 0 and (found := old.find(sought, 0, old_done + MATCH_CHARS)) < 0:
+            at += MATCH_CHARS + (at - done) // 2  # growing strides, since a match is also extended backwards
+            continue
+        back = _shared_before(old, found, new, at, min(found, at - done))
+        ahead = _shared_after(old, found, new, at, min(len(old) - found, end - at))
+        pieces += [new[done : at - back], [found - back, found + ahead]]
+        done = at = at + ahead
+        old_done = found + ahead
+    pieces.append(new[done:end])
+    if end < len(new):
+        pieces.append([len(old) - tail, len(old)])
+    return [piece for piece in pieces if piece]
+
+
+def rebuild_text(old: str, pieces: Sequence[Piece]) -> str:
+    """Return the text for the pieces of `text_difference`."""
+    return "".join(piece if isinstance(piece, str) else old[piece[0] : piece[1]] for piece in pieces)
+
+
+def _shared_after(old: str, old_at: int, new: str, new_at: int, most: int) -> int:
+    return _longest(lambda low, high: old[old_at + low : old_at + high] == new[new_at + low : new_at + high], most)
+
+
+def _shared_before(old: str, old_at: int, new: str, new_at: int, most: int) -> int:
+    return _longest(lambda low, high: old[old_at - high : old_at - low] == new[new_at - high : new_at - low], most)
+
+
+def _longest(is_equal: Callable[[int, int], bool], most: int) -> int:
+    """Return the length of a match, by comparing slices that double while they are equal, and halve otherwise."""
+    length, stride = 0, MATCH_CHARS
+    while stride and length < most:
+        further = min(most, length + stride)
+        length, stride = (further, stride * 2) if is_equal(length, further) else (length, (further - length) // 2)
+    return length

@@ -1,5 +1,7 @@
 """Steps, which are side effects that happen once, and turns, the units of an agent's work.
 
+This module has the public names. Their code is in `tallystick.runs`.
+
 Example:
     from tallystick.steps import Happened
 
@@ -10,11 +12,10 @@ Example:
     await agent.step("mail", send_mail, "you@example.org", on_ambiguous=did_it_send)
 """
 
-from tallystick.steps.change import StepOperations
-from tallystick.steps.run_step import OnAmbiguous, OnFailed
-from tallystick.steps.steps import BegunStep, Steps
-from tallystick.steps.turn import OnOpen, Turn
-from tallystick.steps.values import Happened, Step, StepError, StepStatus
+from tallystick.runs.agent_step import OnAmbiguous, OnFailed
+from tallystick.runs.step_values import Happened, Step, StepError, StepStatus
+from tallystick.runs.steps import BegunStep, StepOperations, Steps
+from tallystick.runs.turn import OnOpen, Turn
 
 __all__ = [
     "BegunStep",

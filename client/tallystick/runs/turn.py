@@ -13,7 +13,7 @@ from typing import Literal, Self, TypeAlias
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Conflict, Reason
-from tallystick.steps.requests import StepRequests
+from tallystick.runs.steps import StepRequests
 from tallystick.v1 import step_pb2
 
 OnOpen: TypeAlias = Literal["raise", "resume", "abandon"]
@@ -81,8 +81,7 @@ class Turn:
     async def _end(self, turn: int, note: JSONLike = None) -> None:
         request = step_pb2.EndTurnRequest(turn=turn, note=encode(note), cause=self._cause)
         with if_undecided("End the turn again. `Conflict` then means that it has ended, perhaps by the first call."):
-            answer = await self._writer.write(lambda node: node.steps.EndTurn, request, self._timeout_s)
-        self._writer.calls.session.saw(answer.revision)
+            await self._writer.write(lambda node: node.steps.EndTurn, request, self._timeout_s)
 
     async def _start(self, abandons: int) -> int:
         return await self._writer.calls.background.finish(self._send_begin(abandons), self._end, self._writer.ref.agent)
@@ -93,5 +92,4 @@ class Turn:
             "The turn may be open. Begin a turn again with `on_open='resume'`, which continues it if so."
         ):
             answer = await self._writer.write(lambda node: node.steps.BeginTurn, request, self._timeout_s)
-        self._writer.calls.session.saw(answer.revision)
         return answer.turn

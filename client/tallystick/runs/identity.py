@@ -1,4 +1,4 @@
-"""Names of the steps of runs.
+"""The identity of steps and runs: the names under which they are stored and found again.
 
     run::IDENTITY:NUMBER:FUNCTION:CALL:COUNT     a call in a run
     run::IDENTITY:NUMBER.ended                   the run has ended
@@ -6,6 +6,7 @@
     once::NAME:VALUE                             a call that happens once for the agent's life
 
 - IDENTITY stands for the run's function and arguments, CALL for the step's function, arguments and outer step.
+- COUNT tells equal calls apart (`equal_calls.py`).
 - NUMBER counts down, so that the newest run of a function and its arguments is the first in the order of names.
 """
 
@@ -14,13 +15,14 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid, Reason
+from tallystick.runs.json_conversion import argument_json
 
 ONCE: Final = "once::"
 """The first part of the names of steps that happen once in an agent's life."""
@@ -120,6 +122,19 @@ def check_label(name: str) -> None:
         )
 
 
+def run_arguments(function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object]) -> JSON:
+    """Return the arguments of a run as JSON, those of a partial function included."""
+    given: list[object] = [*args]
+    while isinstance(function, functools.partial):
+        given = [*function.args, function.keywords, *given]
+        function = function.func
+    try:
+        return argument_json({"args": given, "kwargs": kwargs} if kwargs else given)
+    except Invalid as error:
+        text = f"an argument of the run: {error.message}. Connections belong into globals or closures"
+        raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
+
+
 def run_identity(function: Callable[..., object], arguments: JSON, name: str | None = None) -> str:
     """Return the common part of the names of all runs of a function with these arguments.
 
@@ -156,6 +171,16 @@ def next_run(identity: str, newest: str) -> str:
     return run_name(identity, number - newest.endswith(_ENDED))
 
 
+def call_digest(label: str, inside: str, arguments: JSON) -> str:
+    """Return what equal calls have in common, wherever they are in the code.
+
+    Args:
+        label: name of the step or its function.
+        inside: stored name of the step that makes the call; "" for the run itself.
+    """
+    return digest_of([label, inside, arguments])
+
+
 def call_name(run: str, label: str, call: str, count: int) -> str:
     """Return the name of a call in a run.
 
@@ -170,6 +195,13 @@ def call_parts(name: str) -> tuple[str, str, int]:
     """Return the label, the digest and the count in the name of a call."""
     _, label, digest, count = name.rsplit(":", 3)
     return label, digest, int(count)
+
+
+def function_in(name: str) -> str:
+    """Return the part of a step's name that stands for its function."""
+    if name.startswith(ONCE):
+        return name.removeprefix(ONCE).partition(":")[0]
+    return name.rsplit(":", 2)[0].rpartition(":")[2]
 
 
 def once_name(name: str, values: Sequence[JSON]) -> str:

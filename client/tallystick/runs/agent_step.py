@@ -1,34 +1,26 @@
-"""Run a step from start to end: `agent.step`.
+"""`agent.step`: run one named step from start to end. Each call of a `@tallystick.step` is stored in this way too.
 
-- The side effect runs only if this call was granted the attempt, and only once.
-- If the caller is cancelled before the effect starts, the step is recorded as failed (`NOT_BEGUN`), and the next call
-  starts it again. After an earlier attempt that may have happened, it fails for the reason of that one.
-- An `Exception` of the effect is recorded and raised again. Other exceptions, such as cancellation, are not recorded:
-  whether the effect happened is then unknown.
-- If the caller is cancelled while the result or the failure is sent, that finishes in the background.
-- An exception such as a timeout does not say whether the effect happened, so a retry asks an `on_ambiguous` function
-  first.
-- If the effect happened and its result cannot be stored, no retry runs it again (`RESULT_NOT_STORED`).
-- The result is encoded and decoded as JSON, so a resumed program gets an equal one.
-- A change of the state is made in the entry that completes the step (`change.py`).
+The side effect runs only if this call was granted the attempt, and only once.
 """
 
 from __future__ import annotations
 
+import hashlib
 import inspect
+import sys
+import warnings
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.background import Background
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
-from tallystick.steps.change import StepChange, nodes_too_old
-from tallystick.steps.steps import BegunStep, Steps
-from tallystick.steps.values import Happened, Step, StepError, StepStatus
+from tallystick.runs.step_values import Happened, Step, StepError, StepStatus
+from tallystick.runs.steps import BegunStep, StepChange, Steps, nodes_too_old
 
 Effect: TypeAlias = Callable[..., "JSONLike | Awaitable[JSONLike]"]
 """A function that runs the side effect and returns JSON. If it has a parameter `effect_key`, it gets the step's key."""
@@ -45,10 +37,15 @@ NOT_BEGUN: Final = StepError("NotStarted", "the side effect did not start")
 _UNKNOWN: Final = StepError("Ambiguous", "the side effect of an earlier attempt may have happened")
 
 RESULT_NOT_STORED: Final = "ResultNotStored"
-"""Error type of a step whose effect happened, but whose result could not be stored."""
+"""Error type of a step whose effect happened, but whose result could not be stored. No retry runs it again."""
 
 _EFFECT_KEY: Final = "effect_key"
 _COLLECT: Final = "collect its values in the effect, and return them as a list"
+
+REMEMBERED_STEPS: Final = 10_000
+"""Maximum number of steps whose arguments an `Agent` object remembers."""
+
+_SHOWN_CHARS: Final = 80
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +76,7 @@ class StepPolicy:
 
 
 async def run_step(
-    steps: Steps, name: str, effect: Effect, args: tuple[object, ...], rules: StepPolicy
+    steps: Steps, name: str, effect: Effect, args: tuple[object, ...], policy: StepPolicy
 ) -> tuple[JSON, bool]:
     """Run the step, unless it is completed. Return its result as it is stored, and whether the effect ran.
 
@@ -89,79 +86,83 @@ async def run_step(
         Refused: the change of the state was refused.
         Exception: any exception of the effect.
     """
-    call = _prepare(name, effect, args)
-    if rules.change is not None:
-        rules = replace(rules, change=await steps.changes.prepare(rules.change, rules.timeout_s))
-    begun = await _start_step(steps, name, None, rules)
+    call = _checked_call(name, effect, args)
+    if policy.change is not None:
+        policy = replace(policy, change=await steps.changes.prepare(policy.change, policy.timeout_s))
+    begun = await _start_step(steps, name, None, policy)
     if not begun.is_granted:
-        settled = await _resolve_started(steps, begun, rules)
-        if isinstance(settled, Happened):
-            return decode(steps.results.text(settled.result)), False
-        begun = settled
+        resolved = await _resolve_started(steps, begun, policy)
+        if isinstance(resolved, Happened):
+            return decode(steps.results.text(resolved.result)), False
+        begun = resolved
     if begun.step.status is StepStatus.COMPLETED:
-        if rules.change is not None and begun.step.refused_change_json:
-            await steps.changes.make_postponed(begun.step, rules.change, cause=rules.cause, timeout_s=rules.timeout_s)
+        if policy.change is not None and begun.step.refused_change_json:
+            await steps.changes.make_postponed(
+                begun.step, policy.change, cause=policy.cause, timeout_s=policy.timeout_s
+            )
         return begun.step.result, False
-    return await _run_effect(steps, begun.step, call, rules), True
+    return await _run_effect(steps, begun.step, call, policy), True
 
 
-async def _start_step(steps: Steps, name: str, before: Step | None, rules: StepPolicy) -> BegunStep:
+async def _start_step(steps: Steps, name: str, before: Step | None, policy: StepPolicy) -> BegunStep:
     """Start the first attempt, or the one after `before`. If its effect does not start, it failed as that one did."""
 
     async def not_begun(begun: BegunStep) -> None:
         if begun.is_granted:
             error = NOT_BEGUN if before is None else before.error or _UNKNOWN
-            await steps.fail(name, begun.step.attempt, error, cause=rules.cause, timeout_s=rules.timeout_s)
+            await steps.fail(name, begun.step.attempt, error, cause=policy.cause, timeout_s=policy.timeout_s)
 
     retry_of = 0 if before is None else before.attempt
-    request = steps.begin(name, retry_of=retry_of, cause=rules.cause, timeout_s=rules.timeout_s)
-    begun = await rules.background.finish(request, not_begun, rules.agent)
-    if rules.change is not None and begun.step.status is not StepStatus.COMPLETED:
-        problem = rules.change.refusal or (None if begun.may_change_state else nodes_too_old())
+    request = steps.begin(name, retry_of=retry_of, cause=policy.cause, timeout_s=policy.timeout_s)
+    # If the caller is cancelled meanwhile, the step is recorded as failed, and the next call starts it again.
+    begun = await policy.background.finish(request, not_begun, policy.agent)
+    if policy.change is not None and begun.step.status is not StepStatus.COMPLETED:
+        problem = policy.change.refusal or (None if begun.may_change_state else nodes_too_old())
         if problem is not None:
             await not_begun(begun)
             raise problem
     return begun
 
 
-async def _resolve_started(steps: Steps, begun: BegunStep, rules: StepPolicy) -> BegunStep | Happened:
+async def _resolve_started(steps: Steps, begun: BegunStep, policy: StepPolicy) -> BegunStep | Happened:
     """Return the completed step, a new attempt, or the result found by a probe. Otherwise raise `Conflict`."""
     step = begun.step
     if step.status is StepStatus.COMPLETED:
         return begun
     if step.status is StepStatus.FAILED:
-        if rules.refuses(step):
-            error = failed_error(step)
+        if policy.refuses(step):
+            error = _failed_error(step)
             steps.failed(step.name, error)
             raise error
-    elif rules.on_ambiguous == "raise":
-        raise ambiguous(step)
-    elif rules.on_ambiguous == "fail":
+    elif policy.on_ambiguous == "raise":
+        raise _ambiguous_error(step)
+    elif policy.on_ambiguous == "fail":
         abandoned = StepError(
             "Ambiguous", f"attempt {step.attempt} was started by {step.actor or 'another client'} and abandoned"
         )
-        raise failed_error(
-            await steps.fail(step.name, step.attempt, abandoned, cause=rules.cause, timeout_s=rules.timeout_s)
+        raise _failed_error(
+            await steps.fail(step.name, step.attempt, abandoned, cause=policy.cause, timeout_s=policy.timeout_s)
         )
-    found = await _ask(rules.on_ambiguous, step) if step.error != NOT_BEGUN else None
+    # An exception such as a timeout does not say whether the effect happened, so a failed step is probed too.
+    found = await _probe(policy.on_ambiguous, step) if step.error != NOT_BEGUN else None
     if found is not None and step.status is StepStatus.BEGUN:
-        return await _complete_found(steps, step, found, rules)
-    again = await _start_step(steps, step.name, step, rules)
+        return await _complete_found(steps, step, found, policy)
+    again = await _start_step(steps, step.name, step, policy)
     if not again.is_granted and again.step.status is not StepStatus.COMPLETED:  # another call retried it too
-        raise ambiguous(again.step) if again.is_ambiguous else failed_error(again.step)
+        raise _ambiguous_error(again.step) if again.is_ambiguous else _failed_error(again.step)
     if found is not None and again.is_granted:
-        return await _complete_found(steps, again.step, found, rules)
+        return await _complete_found(steps, again.step, found, policy)
     return again
 
 
-async def _complete_found(steps: Steps, step: Step, found: Happened, rules: StepPolicy) -> Happened:
-    refusal = await _complete(steps, step, found.result, rules)
+async def _complete_found(steps: Steps, step: Step, found: Happened, policy: StepPolicy) -> Happened:
+    refusal = await _complete(steps, step, found.result, policy)
     if refusal is not None:
         raise refusal
     return found
 
 
-async def _ask(on_ambiguous: OnAmbiguous, step: Step) -> Happened | None:
+async def _probe(on_ambiguous: OnAmbiguous, step: Step) -> Happened | None:
     """Return the result that the function of the caller found, or None if the effect did not happen."""
     if not callable(on_ambiguous):
         return None
@@ -169,61 +170,61 @@ async def _ask(on_ambiguous: OnAmbiguous, step: Step) -> Happened | None:
     return await found if inspect.isawaitable(found) else found
 
 
-async def _run_effect(steps: Steps, step: Step, call: _Call, rules: StepPolicy) -> JSON:
+async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepPolicy) -> JSON:
     try:
-        result = await _run(call, step, rules)
-    except Exception as error:
-        await _record_failure(steps, step, error, rules)
+        result = await _call_effect(call, step, policy)
+    except Exception as error:  # A cancellation is not recorded, since nobody knows whether the effect happened.
+        await _record_failure(steps, step, error, policy)
         steps.failed(step.name, error)
         raise
     try:
         text = steps.results.text(result)
-        refusal = await _complete(steps, step, result, rules)
+        refusal = await _complete(steps, step, result, policy)
     except Refused as error:
         error.add_note(f"the side effect of step {step.name!r} happened, but its result cannot be stored")
         not_stored = StepError(RESULT_NOT_STORED, f"the side effect happened, but its result cannot be stored: {error}")
-        await _record_failure(steps, step, error, rules, not_stored)
+        await _record_failure(steps, step, error, policy, not_stored)
         raise
     if refusal is not None:
         raise refusal
     steps.completions += not is_bookkeeping(step.name)  # a supervisor must not take a noted failure for progress
-    return decode(text)
+    return decode(text)  # It has passed through JSON, so a resumed program gets an equal one.
 
 
-async def _run(call: _Call, step: Step, rules: StepPolicy) -> JSONLike:
+async def _call_effect(call: _EffectCall, step: Step, policy: StepPolicy) -> JSONLike:
     keyed = {_EFFECT_KEY: step.effect_key} if call.wants_key else {}
-    with nullcontext() if inspect.iscoroutinefunction(call.effect) else rules.block():
+    with nullcontext() if inspect.iscoroutinefunction(call.effect) else policy.block():
         returned = call.effect(*call.args, **keyed)
     if inspect.isgenerator(returned) or inspect.isasyncgen(returned):
         raise Invalid(f"the effect of step {step.name!r} returned a generator, which did not run; {_COLLECT}")
     return await returned if inspect.isawaitable(returned) else returned
 
 
-async def _complete(steps: Steps, step: Step, result: JSONLike, rules: StepPolicy) -> Exception | None:
+async def _complete(steps: Steps, step: Step, result: JSONLike, policy: StepPolicy) -> Exception | None:
     """Complete a step. Return the refusal of its change, or None."""
-    if rules.change is not None:
+    if policy.change is not None:
         result = decode(encode(result))
         return await steps.changes.complete_or_postpone(
-            step, result, rules.change, cause=rules.cause, timeout_s=rules.timeout_s
+            step, result, policy.change, cause=policy.cause, timeout_s=policy.timeout_s
         )
-    await steps.complete(step.name, step.attempt, result, cause=rules.cause, timeout_s=rules.timeout_s)
+    await steps.complete(step.name, step.attempt, result, cause=policy.cause, timeout_s=policy.timeout_s)
     return None
 
 
 async def _record_failure(
-    steps: Steps, step: Step, error: Exception, rules: StepPolicy, reason: StepError | None = None
+    steps: Steps, step: Step, error: Exception, policy: StepPolicy, reason: StepError | None = None
 ) -> None:
     """Record why the step failed: the exception, or this reason.
 
     If that is impossible, its outcome stays unknown, and the exception gets a note.
     """
     try:
-        await steps.fail(step.name, step.attempt, reason or error, cause=rules.cause, timeout_s=rules.timeout_s)
+        await steps.fail(step.name, step.attempt, reason or error, cause=policy.cause, timeout_s=policy.timeout_s)
     except TallystickError as refused:
         error.add_note(f"could not record that step {step.name!r} failed: {refused}")
 
 
-class _Call(NamedTuple):
+class _EffectCall(NamedTuple):
     """The call of an effect. `wants_key` says whether it has a parameter for the step's key."""
 
     effect: Effect
@@ -231,7 +232,7 @@ class _Call(NamedTuple):
     wants_key: bool
 
 
-def _prepare(name: str, effect: Effect, args: tuple[object, ...]) -> _Call:
+def _checked_call(name: str, effect: Effect, args: tuple[object, ...]) -> _EffectCall:
     """Return the call of an effect, or refuse one that cannot run, before the step is started.
 
     Raises:
@@ -243,16 +244,16 @@ def _prepare(name: str, effect: Effect, args: tuple[object, ...]) -> _Call:
     try:
         accepted = signature(effect)
     except (TypeError, ValueError):  # a builtin without a signature
-        return _Call(effect, args, wants_key=False)
+        return _EffectCall(effect, args, wants_key=False)
     wants_key = _EFFECT_KEY in accepted.parameters
     try:
         accepted.bind(*args, **({_EFFECT_KEY: ""} if wants_key else {}))
     except TypeError as error:
         raise Invalid(f"the effect of step {name!r} cannot be called with these arguments: {error}") from None
-    return _Call(effect, args, wants_key)
+    return _EffectCall(effect, args, wants_key)
 
 
-def ambiguous(step: Step) -> Conflict:
+def _ambiguous_error(step: Step) -> Conflict:
     """Return the error of a step that was started and has no recorded result."""
     who = step.actor or "another call"
     return Conflict(
@@ -263,7 +264,7 @@ def ambiguous(step: Step) -> Conflict:
     )
 
 
-def failed_error(step: Step) -> Conflict:
+def _failed_error(step: Step) -> Conflict:
     """Return the error of a step that failed before."""
     return Conflict(
         f"step {step.name!r} failed: {step.error}",
@@ -274,3 +275,64 @@ def failed_error(step: Step) -> Conflict:
             "error_type": step.error.type if step.error is not None else "",
         },
     )
+
+
+class StepArguments:
+    """Warns about a completed step that is called again with other arguments, since each should have its own name.
+
+    It knows the calls of one `Agent` object. A later run of the program may pass others.
+    """
+
+    def __init__(self, redact: Callable[[bytes], bytes] = bytes) -> None:
+        self._redact = redact
+        self._known: dict[str, _Arguments] = {}
+
+    def record(self, name: str, args: tuple[object, ...]) -> None:
+        """Record the arguments with which a step ran."""
+        if len(self._known) < REMEMBERED_STEPS or name in self._known:
+            self._known[name] = _summarize(args, self._redact)
+
+    def check(self, name: str, args: tuple[object, ...], stacklevel: int) -> None:
+        """Warn if a step that is completed had other arguments. Those that are not JSON are not compared."""
+        before = self._known.get(name)
+        if before is None:
+            if len(self._known) < REMEMBERED_STEPS:  # hot path when an agent resumes
+                self._known[name] = _summarize(args, self._redact) if args else _NO_ARGUMENTS
+            return
+        now = _summarize(args, self._redact)
+        if before != now and before.digest and now.digest:
+            warnings.warn(
+                f"step {name!r} was completed with the arguments {before.shown}, and a call with {now.shown} returns "
+                "its result: to run both, give each a name of its own",
+                RuntimeWarning,
+                stacklevel=stacklevel + 1 + _recording_frames(stacklevel),
+            )
+
+
+def _recording_frames(stacklevel: int) -> int:
+    """Return 1 if the frame that `check` would blame belongs to the test kit, which records the call; else 0."""
+    try:
+        frame = sys._getframe(stacklevel + 1)  # noqa: SLF001 - documented, despite its name
+    except ValueError:
+        return 0
+    return int(frame.f_globals.get("__name__") == "tallystick.testing.recorded_client")
+
+
+class _Arguments(NamedTuple):
+    """Digest and first part of arguments as JSON text; both are empty if they are not JSON."""
+
+    digest: bytes
+    shown: str
+
+
+_NO_ARGUMENTS: Final = _Arguments(hashlib.sha256(b"[]").digest(), "[]")
+
+
+def _summarize(args: tuple[object, ...], redact: Callable[[bytes], bytes]) -> _Arguments:
+    if not args:
+        return _NO_ARGUMENTS
+    try:
+        text = redact(encode(cast("JSONLike", args)))
+    except Invalid:
+        return _Arguments(b"", "")
+    return _Arguments(hashlib.sha256(text).digest(), text[:_SHOWN_CHARS].decode(errors="ignore"))

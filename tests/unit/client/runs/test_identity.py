@@ -10,27 +10,27 @@ from pathlib import Path
 import pytest
 
 from tallystick import Invalid
-from tallystick.runs import names
-from tallystick.steps.steps import name_before
+from tallystick.runs import identity
+from tallystick.runs.steps import name_before
 
 
 def support() -> None: ...
 
 
 def test_the_runs_of_a_function_count_down() -> None:
-    identity = names.run_identity(support, [1])
-    first = names.next_run(identity, "")
-    assert first == names.next_run(identity, names.call_name(first, "draft", "c0ffee", 1))
-    second = names.next_run(identity, names.ended_name(first))
+    prefix = identity.run_identity(support, [1])
+    first = identity.next_run(prefix, "")
+    assert first == identity.next_run(prefix, identity.call_name(first, "draft", "c0ffee", 1))
+    second = identity.next_run(prefix, identity.ended_name(first))
     assert second < first
-    assert names.ended_name(second) < names.call_name(second, "draft", "c0ffee", 1) < names.ended_name(first)
-    assert names.run_identity(support, [2]) != identity
+    assert identity.ended_name(second) < identity.call_name(second, "draft", "c0ffee", 1) < identity.ended_name(first)
+    assert identity.run_identity(support, [2]) != prefix
 
 
 def test_a_program_and_its_module_have_the_same_names(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "bot.py").write_text(
-        "from tallystick.runs.names import function_name\n"
+        "from tallystick.runs.identity import function_name\n"
         "def draft(): ...\n"
         "class Bot:\n"
         "    def send(self): ...\n"
@@ -47,22 +47,24 @@ def test_a_program_and_its_module_have_the_same_names(tmp_path: Path) -> None:
 def test_functions_have_names_and_lambdas_have_none() -> None:
     def inner() -> None: ...
 
-    assert names.function_name(inner) == "test_names.inner"
-    assert names.function_name(functools.partial(functools.partial(inner, 1), 2)) == "test_names.inner"
+    assert identity.function_name(inner) == "test_identity.inner"
+    assert identity.function_name(functools.partial(functools.partial(inner, 1), 2)) == "test_identity.inner"
     with pytest.raises(Invalid, match="lambda"):
-        names.function_name(lambda: None)
+        identity.function_name(lambda: None)
 
 
 def test_an_id_is_the_same_as_text_and_as_a_number() -> None:
-    assert names.once_name("answer", [7]) == names.once_name("answer", ["7"]) == names.once_name("answer", [7.0])
-    assert names.once_name("answer", [7]) == "once::answer:7"
+    assert (
+        identity.once_name("answer", [7]) == identity.once_name("answer", ["7"]) == identity.once_name("answer", [7.0])
+    )
+    assert identity.once_name("answer", [7]) == "once::answer:7"
 
 
 def test_different_values_have_different_names() -> None:
     values = [["a", "b"], ["a:b"], ["a/b"], ["a b"], ["a-b"], ["a", "b", "c"], [True], [7.5], ["x" * 500], ["x" * 501]]
-    made = {names.once_name("n", value) for value in values}  # type: ignore[arg-type]
+    made = {identity.once_name("n", value) for value in values}  # type: ignore[arg-type]
     assert len(made) == len(values)
-    long = [names.once_name("n" * 60, [f"{'y' * 30}{number}"] * 9) for number in range(2)]
+    long = [identity.once_name("n" * 60, [f"{'y' * 30}{number}"] * 9) for number in range(2)]
     assert len(set(long)) == 2 and max(map(len, [*made, *long])) <= 200
 
 
@@ -70,7 +72,7 @@ def test_different_values_have_different_names() -> None:
 def test_a_missing_id_is_refused(value: str | None) -> None:
     """Else all that lack it would count as one, and only the first be done."""
     with pytest.raises(Invalid, match="answer"):
-        names.once_name("answer", [value])
+        identity.once_name("answer", [value])
 
 
 @pytest.mark.parametrize("prefix", ["copy", "a", "run::", "b.", "b-", "x@", "A", "z", "0", "a_"])

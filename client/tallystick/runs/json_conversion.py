@@ -1,13 +1,14 @@
 """Convert the arguments and results of steps to JSON, and results back to their annotated types.
 
 - Equal values give the same JSON in every process: sets are sorted, since their order differs between processes.
-- Pydantic, if it is installed, converts what JSON does not have, such as models and times. Dataclasses and the
-  other types of `from_json.py` do not need it.
+- Pydantic, if it is installed, converts what JSON does not have, such as models and times. Dataclasses, enums,
+  tuples, sets and keys that are not strings do not need it.
 - A result that does not fit its annotation is returned as JSON: the step has happened, so it must not fail.
 """
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import enum
 import inspect
@@ -15,30 +16,41 @@ import logging
 import types
 import typing
 import warnings
+from collections import abc
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import orjson
 
 from tallystick._model.binary import START_UTF8
 from tallystick._model.json import JSON, MAX_DEPTH, PayloadRef, decode, dumps, encode
 from tallystick._model.secret import Secret
-from tallystick._util.signatures import annotation
+from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import same
-from tallystick.runs.from_json import FromJson
-from tallystick.runs.round_trip import Difference, first_difference
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
-
 
 _KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
 _JSON_TYPES: Final = (str, int, float, bool, None, type(None), dict, list, object, Any)
 """Annotations whose values JSON returns unchanged."""
 
 logger = logging.getLogger(__name__)
+
+_COLLECTIONS: Final[Mapping[object, type]] = {
+    **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
+    **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
+    frozenset: frozenset,
+}
+_MAPPINGS: Final[Mapping[object, type]] = {
+    **dict.fromkeys((dict, abc.Mapping, abc.MutableMapping), dict),
+    collections.OrderedDict: collections.OrderedDict,
+}
+_WRAPPERS: Final = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final)
+
+_SCALARS: Final = _KEPT | {float}
 
 
 def to_json(value: object) -> JSON:
@@ -76,7 +88,7 @@ class Types:
         self._shown = getattr(function, "__qualname__", "a step")
         self._annotations: dict[str, object] = {}
         self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
-        self._from_json = FromJson(self._other_class)
+        self._from_json = _FromJson(self._other_class)
         self._has_warned = False
 
     def is_json(self, name: str) -> bool:
@@ -86,7 +98,7 @@ class Types:
     def result_json(self, result: object) -> JSON:
         """Do the same as `to_json` for a result of the function, and log once if it will not come back as it is."""
         converted = to_json(result)
-        if not self._has_warned and (found := self._difference(result, converted)) is not None:
+        if not self._has_warned and (found := self._loss(result, converted)) is not None:
             self._has_warned = True
             # This is no `warnings.warn`, which a filter can turn into an error of a step that has happened.
             logger.warning("step %s: %s", self._shown, found.advice(has_pydantic=_has_pydantic()))
@@ -113,11 +125,11 @@ class Types:
         adapter = self._adapter(wanted)
         return self._from_json.convert(wanted, value) if adapter is None else _validate(adapter, value)
 
-    def _difference(self, result: object, converted: JSON) -> Difference | None:
-        if first_difference(result, converted) is None:  # it is JSON, and gets the type that its annotation asks for
+    def _loss(self, result: object, converted: JSON) -> _Loss | None:
+        if _first_loss(result, converted) is None:  # it is JSON, and gets the type that its annotation asks for
             return None
         try:
-            return first_difference(result, self.validate("return", decode(encode(converted))))
+            return _first_loss(result, self.validate("return", decode(encode(converted))))
         except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the result is stored
             return None
 
@@ -259,3 +271,168 @@ def _refused(value: object, why: str = "") -> Invalid:
     named = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
     why = f" ({why})" if why else ""
     return Invalid(f"a value of type {named} cannot be converted to JSON{why}", reason=Reason.INVALID_JSON)
+
+
+class _FromJson:
+    """Converts JSON to the types of the standard library, where Pydantic is missing or doesn't know the annotation.
+
+    Args:
+        other: converts a value to a class that is not one of the standard library.
+    """
+
+    def __init__(self, other: Callable[[type, JSON], object]) -> None:
+        self._other = other
+        self._fields: dict[type, dict[str, object]] = {}
+
+    def convert(self, annotation: Any, value: JSON) -> object:
+        """Return the value as the type of the annotation. Raises `ValueError` if it does not fit."""
+        kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+        if kind in _WRAPPERS and args:
+            return self.convert(args[0], value)
+        if kind is typing.Union or kind is types.UnionType:
+            return self._first_fitting(args, value)
+        if kind is typing.Literal:
+            return _choice(args, value)
+        if isinstance(kind, typing.NewType):
+            return self.convert(kind.__supertype__, value)
+        if type(kind).__name__ == "TypeAliasType":  # `type X = ...`, since Python 3.12
+            return self.convert(kind.__value__, value)
+        if kind is Any or kind is object or not isinstance(kind, type):
+            return value
+        return self._instance(kind, args, value)
+
+    def _instance(self, kind: type, args: tuple[Any, ...], value: JSON) -> object:
+        if kind in _COLLECTIONS:
+            items = [self.convert(args[0] if args else Any, item) for item in _expect(list, value)]
+            return _construct(_COLLECTIONS[kind], items)
+        if kind in _MAPPINGS:
+            keys, values = args if len(args) == 2 else (Any, Any)
+            pairs = [(self._key(keys, key), self.convert(values, item)) for key, item in _expect(dict, value).items()]
+            return _construct(_MAPPINGS[kind], pairs)
+        if issubclass(kind, tuple):
+            return self._tuple(kind, args, _expect(list, value))
+        if kind is PayloadRef:
+            return _construct(PayloadRef.of, value)
+        if dataclasses.is_dataclass(kind):
+            known = {each.name for each in dataclasses.fields(kind) if each.init}
+            given = {name: item for name, item in _expect(dict, value).items() if name in known}
+            return _construct(kind, **self._members(kind, given))
+        if typing.is_typeddict(kind):
+            return self._members(kind, _expect(dict, value))
+        if issubclass(kind, enum.Enum):
+            return _construct(kind, value)
+        return _scalar(kind, value) if kind in _SCALARS else self._other(kind, value)
+
+    def _first_fitting(self, members: tuple[Any, ...], value: JSON) -> object:
+        """Return the value as a member of a union. Of several dataclasses, one that has all its fields comes first."""
+        if not isinstance(value, dict | list) and type(value) in members:
+            return value
+        for member in sorted(members, key=lambda member: _lacks_fields(member, value)):
+            with suppress(ValueError):
+                return self.convert(member, value)
+        raise ValueError(f"a {type(value).__name__} fits no member of the union")
+
+    def _key(self, annotation: object, key: str) -> object:
+        """Return a key of an object. One that was not a string is stored as its JSON text."""
+        try:
+            return self.convert(annotation, key)
+        except ValueError:
+            return self.convert(annotation, orjson.loads(key))
+
+    def _tuple(self, kind: type, args: tuple[Any, ...], items: list[JSON]) -> object:
+        names = getattr(kind, "_fields", None)
+        if names is not None:
+            return _construct(kind, **self._members(kind, dict(zip(names, items, strict=False))))
+        if not args or args[-1] is Ellipsis:
+            args = (args[0] if args else Any,) * len(items)
+        return _construct(kind, [self.convert(each, item) for each, item in zip(args, items, strict=True)])
+
+    def _members(self, kind: type, given: Mapping[str, JSON]) -> dict[str, object]:
+        if kind not in self._fields:
+            self._fields[kind] = field_annotations(kind)
+        return {name: self.convert(self._fields[kind].get(name, Any), item) for name, item in given.items()}
+
+
+def _lacks_fields(member: object, value: JSON) -> bool:
+    if not (isinstance(value, dict) and dataclasses.is_dataclass(member)):
+        return True
+    return value.keys() != {each.name for each in dataclasses.fields(member) if each.init}
+
+
+def _choice(choices: tuple[object, ...], value: JSON) -> object:
+    for choice in choices:
+        plain = choice.value if isinstance(choice, enum.Enum) else choice
+        if type(plain) is type(value) and plain == value:
+            return choice
+    raise ValueError("the value is none of those that the Literal lists")
+
+
+def _scalar(kind: type, value: JSON) -> object:
+    if kind is bytes and isinstance(value, str):  # arguments are stored as text if they are UTF-8
+        return value.encode()
+    if (kind, type(value)) in ((float, int), (int, bool)):
+        return value
+    return _expect(kind, value)
+
+
+def _expect(kind: type, value: JSON) -> Any:
+    if type(value) is not kind:
+        raise ValueError(f"expected {kind.__name__}, but found {type(value).__name__}")
+    return value
+
+
+def _construct(make: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    try:
+        return make(*args, **kwargs)
+    except (TypeError, Invalid) as error:
+        raise ValueError(str(error)) from error
+
+
+class _Loss(NamedTuple):
+    """A part of a result that comes back as another one. Only the types are kept, since values must not be logged."""
+
+    returned: type
+    restored: type
+
+    def advice(self, *, has_pydantic: bool) -> str:
+        """Return what happens, and what to do about it."""
+        returned, restored = self.returned.__qualname__, self.restored.__qualname__
+        if self.returned is self.restored:
+            return (
+                f"its result has a value of type {returned} that is different once it is stored as JSON. "
+                "A run gets the stored value, so return only what JSON can hold"
+            )
+        install = "" if has_pydantic else " Dataclasses need no extra; most other classes need tallystick[pydantic]."
+        return (
+            f"its result has a value of type {returned}, which a run gets as {restored}, since results are stored as "
+            f"JSON. Annotate the result with its exact type, and import that type outside `if TYPE_CHECKING`.{install}"
+        )
+
+
+def _first_loss(returned: object, restored: object) -> _Loss | None:
+    """Return the first part of a result that has another type or value after it was restored; None if there is none."""
+    kind = type(returned)
+    if returned is restored or kind is Secret:  # a secret is meant to come back as its reference
+        return None
+    if kind is not type(restored) and {kind, type(restored)} != {int, float}:  # a field of type float takes an int
+        return _Loss(kind, type(restored))
+    parts, restored_parts = (None, None) if kind in _SCALARS else (_parts(returned), _parts(restored))
+    if parts is None or restored_parts is None:
+        return None if returned == restored else _Loss(kind, kind)
+    if len(parts) != len(restored_parts):
+        return _Loss(kind, kind)
+    return next(filter(None, map(_first_loss, parts, restored_parts)), None)
+
+
+def _parts(value: object) -> list[object] | None:
+    """Return the keys, items or fields of a value, in a stable order; None if it is compared as a whole."""
+    if isinstance(value, list | tuple):
+        return list(value)
+    if isinstance(value, Mapping):
+        return [part for pair in value.items() for part in pair]
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, each.name, None) for each in dataclasses.fields(value) if each.compare]
+    fields = getattr(type(value), "model_fields", None)
+    if isinstance(fields, dict):
+        return [*(getattr(value, name, None) for name in fields), getattr(value, "model_extra", None)]
+    return None

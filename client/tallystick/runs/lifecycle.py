@@ -1,31 +1,31 @@
-"""The runs of an `Agent` object, one at a time: lease, number and earlier results of each."""
+"""The life of a run: it waits for its turn and its lease, begins or continues, and ends or stores its error."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import inspect
+import itertools
 import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from weakref import WeakValueDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
-from tallystick._model.step_names import is_error
-from tallystick.errors import Invalid
+from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
+from tallystick.errors import Invalid, TallystickError, Unavailable, Undecided
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.leases.write_epoch import NO_LEASE
 from tallystick.runs import pitfalls
-from tallystick.runs.asking import AskingPeople
-from tallystick.runs.children import ChildCall
-from tallystick.runs.counts import Origins
-from tallystick.runs.last_error import store_error
-from tallystick.runs.log import AgentLog, EarlierStep
-from tallystick.runs.names import (
+from tallystick.runs.child_runs import ChildCall
+from tallystick.runs.equal_calls import Origins
+from tallystick.runs.identity import (
     NOTE,
+    call_name,
     call_parts,
     ended_name,
     former_name,
@@ -33,29 +33,36 @@ from tallystick.runs.names import (
     identity_of,
     module_name,
     next_run,
+    run_arguments,
     run_identity,
     twin_modules,
     without_partial,
 )
+from tallystick.runs.lease import RunLease
+from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants
-from tallystick.runs.question import Question, schema_of
+from tallystick.runs.questions import Question, schema_of
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
-from tallystick.runs.start_order import in_turn
+from tallystick.runs.step_values import StepError
 from tallystick.runs.threads import watching_threads
-from tallystick.runs.values import argument_json
 
 if TYPE_CHECKING:
     from tallystick._rpc.environment import Environment
     from tallystick.agents.agent import Agent
-    from tallystick.runs.lease import RunLease
     from tallystick.runs.questions import Questions
 
 Submit: TypeAlias = "Callable[[Coroutine[object, None, JSON]], Future[JSON]]"
 
 logger = logging.getLogger(__name__)
+
+STORE_ERROR_S: Final = 5.0
+"""How long a run tries to store its error before it raises it all the same."""
+
+_start_locks: Final[WeakValueDictionary[tuple[object, ...], asyncio.Lock]] = WeakValueDictionary()
+"""A lock for each client and log. It exists only while a call of `run` holds it or waits for it."""
 
 
 @dataclass(slots=True)
@@ -74,11 +81,11 @@ class Execution:
 class Runs:
     """The runs of one `Agent` object."""
 
-    def __init__(self, agent: Agent, questions: Questions, pauses: PauseGrants, outside: Environment) -> None:
+    def __init__(self, agent: Agent, questions: Questions, pauses: PauseGrants, environment: Environment) -> None:
         self._agent = agent
         self._questions = questions
         self._pauses = pauses
-        self._outside = outside
+        self._environment = environment
         self._one_at_a_time = asyncio.Lock()
         self._scope: Scope | None = None
 
@@ -105,9 +112,9 @@ class Runs:
             RuntimeError: called by code of a run of this agent, which would wait for itself.
         """
         self._check_not_inside()
-        arguments = _arguments(function, args, kwargs)
+        arguments = run_arguments(function, args, kwargs)
         identity = run_identity(function, arguments)
-        submit = submit or functools.partial(_submit, asyncio.get_running_loop())
+        submit = submit or functools.partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         caller = CURRENT.get()
         child = None if caller is None or caller.run.has_ended else ChildCall(caller, self._key, function, identity)
         if child is not None and (kept := await child.recall()) is not None:
@@ -135,14 +142,14 @@ class Runs:
             except GiveUp as given_up:
                 if child is not None:
                     await child.ended(given_up.error)
-                await store_error(self._agent, name, given_up.error)
+                await _store_error(self._agent, name, given_up.error)
                 await run.end()
                 raise given_up.error from given_up.error.__cause__
             except BaseException as error:
                 if child is not None:  # First, or a kill in between would let the child try again.
                     await child.ended(error)
                 await run.outcomes.scope_ended(scope, error)
-                await store_error(self._agent, name, error)
+                await _store_error(self._agent, name, error)
                 raise
             run.outcomes.continues(scope)
             if child is not None:
@@ -153,7 +160,7 @@ class Runs:
     async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
         """Wait for the turn of a run and for its lease."""
         async with AsyncExitStack() as stack:
-            await stack.enter_async_context(in_turn(self._agent))
+            await stack.enter_async_context(_in_start_order(self._agent))
             await stack.enter_async_context(self._one_at_a_time)
             if self._agent.epoch == NO_LEASE:
                 await stack.enter_async_context(lease)
@@ -192,8 +199,8 @@ class Runs:
             raise RuntimeError(f"agent {name!r} already runs the function that calls this: run another agent")
 
     def _run(self, name: str, gate: PauseGate, submit: Submit, module: str = "") -> Run:
-        log, asking, guard = AgentLog(self._agent), AskingPeople(self._questions), self._agent.steps.results.guard
-        return Run(self._key, name, log, asking, self._outside, submit, gate, guard, module=module)
+        log, guard = AgentLog(self._agent), self._agent.steps.results.guard
+        return Run(self._key, name, log, self._questions, self._environment, submit, gate, guard, module=module)
 
     async def _find(self, function: Callable[..., object], arguments: JSON) -> tuple[str, list[EarlierStep]]:
         """Return the name of the run to continue with its steps, or that of a new one.
@@ -249,8 +256,8 @@ class Runs:
             return await scope.run.ask(scope, value, schema, timeout_s, question_id)
         if question_id is None:
             raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
-        asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._outside.unix_ms())
-        return await AskingPeople(self._questions).ask(asked, timeout_s)
+        asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._environment.unix_ms())
+        return await self._questions.ask(asked, timeout_s)
 
 
 def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -> None:
@@ -266,18 +273,57 @@ def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -
         pitfalls.object_differs(f"the run of {function_name(function)} that is continued", differing)
 
 
-def _arguments(function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object]) -> JSON:
-    """Return the arguments of a run as JSON, those of a partial function included."""
-    given: list[object] = [*args]
-    while isinstance(function, functools.partial):
-        given = [*function.args, function.keywords, *given]
-        function = function.func
-    try:
-        return argument_json({"args": given, "kwargs": kwargs} if kwargs else given)
-    except Invalid as error:
-        text = f"an argument of the run: {error.message}. Connections belong into globals or closures"
-        raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
+async def _store_error(agent: Agent, run: str, error: BaseException) -> None:
+    """Store the type and the redacted text of an error as the agent's newest step, if the nodes accept that in time.
+
+    It shows people why the agent has stopped, and the run itself never reads it. Retention removes it with its run.
+    """
+    if not isinstance(error, Exception):  # the program was stopped from outside, and must not be held up
+        return
+    if isinstance(error, Unavailable | Undecided):  # the caller should not wait for the nodes a second time
+        return
+    text = _error_text(error, agent)
+    with suppress(TallystickError, TimeoutError):
+        async with asyncio.timeout(STORE_ERROR_S):
+            await _write_error(agent, run, text)
 
 
-def _submit(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[object, None, JSON]) -> Future[JSON]:
-    return asyncio.run_coroutine_threadsafe(coroutine, loop)
+def _error_text(error: BaseException, agent: Agent) -> str:
+    while isinstance(error, BaseExceptionGroup):  # the text of a group only counts its members
+        error = error.exceptions[0]
+    stored = StepError.of(error, agent.steps.results.error)
+    return (str(stored) if stored.message else stored.type)[:ERROR_CHARS]
+
+
+async def _write_error(agent: Agent, run: str, text: str) -> None:
+    steps, digest = agent.steps, digest_of(text)
+    count = next(each for each in itertools.count(1) if steps.loaded(call_name(run, ERROR, digest, each)) is None)
+    if count > 1 and await _ends_log(agent, call_name(run, ERROR, digest, count - 1)):
+        return  # a program that polls, and fails in the same way each time, must not fill the log
+    name = call_name(run, ERROR, digest, count)
+    begun = await steps.begin(name)
+    if begun.is_ambiguous:
+        begun = await steps.begin(name, retry_of=begun.step.attempt)
+    if begun.is_granted:
+        await steps.complete(name, begun.step.attempt, text)
+
+
+async def _ends_log(agent: Agent, name: str) -> bool:
+    """Return whether nothing was written after a completed step."""
+    async with aclosing(agent.log(after_seq=(await agent.steps.get(name)).ended_seq)) as later:
+        return await anext(later, None) is None
+
+
+@asynccontextmanager
+async def _in_start_order(agent: Agent) -> AsyncGenerator[None]:
+    """Wait until the client's earlier runs of an agent have ended, and hold back its later ones within the block.
+
+    The nodes give a free lease to whoever asks first, so only one of these runs asks at a time. If the `Agent` object
+    has a lease of its own, the run does not wait, because the others are waiting for that lease.
+    """
+    calls, lease = agent._calls, agent._fence.lease  # noqa: SLF001 - they are no part of the public class
+    if lease is not None and not isinstance(lease, RunLease):
+        yield
+        return
+    async with _start_locks.setdefault((calls, agent.namespace, agent.name, agent.branch), asyncio.Lock()):
+        yield

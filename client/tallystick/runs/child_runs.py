@@ -16,10 +16,10 @@ from tallystick._model.json import JSON
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
-from tallystick.runs.names import CHILD, function_name, without_partial
+from tallystick.runs.identity import CHILD, function_name, without_partial
+from tallystick.runs.json_conversion import Types, to_json
 from tallystick.runs.outcomes import Call
 from tallystick.runs.scope import Scope, outside_runs
-from tallystick.runs.values import Types, to_json
 
 T = TypeVar("T")
 

@@ -1,26 +1,30 @@
-"""The steps of one agent: the single calls behind `agent.step`, for programs that run side effects in their own way.
+"""The steps of one agent, `agent.steps`: the single calls behind `agent.step`, and the writes that they send.
 
-- A write gets its idempotency key once, before its first attempt, so a repeated `begin` starts one attempt.
-- Only results of completed steps are kept in memory, since they never change.
+Programs that run side effects in their own way use them directly. A step can change the state in the entry that
+completes it. If that change is refused, or the function that makes it fails, the result is stored with a description of
+the change. The next call that has a change makes it, without the effect and only once.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, TypeAlias, TypeVar
 
-from tallystick._model.json import JSONLike, check_text
-from tallystick._model.log import Consistency, Operation
+from tallystick._model import convert
+from tallystick._model.json import JSON, JSONLike, check_text, encode
+from tallystick._model.log import MAIN, Consistency, Mutation, Operation
 from tallystick._model.pickled import reads_older_pickles
-from tallystick.errors import NotFound, Reason
+from tallystick._rpc.calls import Calls, Method
+from tallystick.errors import Invalid, NotFound, Reason, Refused, TallystickError, Unavailable
+from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
-from tallystick.steps.change import ChangeWriter, Migrate, StepChange
-from tallystick.steps.large_results import LargeResults
-from tallystick.steps.requests import StepRequests
-from tallystick.steps.values import Step, StepError, StepStatus, step_of
-from tallystick.v1 import step_pb2
+from tallystick.runs.large_results import LargeResults
+from tallystick.runs.state import KeptState
+from tallystick.runs.step_values import Step, StepError, StepStatus, step_of
+from tallystick.v1 import common_pb2, state_pb2, step_pb2
 
 PAGE: Final = 1000
 """Maximum number of steps in one response."""
@@ -38,6 +42,26 @@ _NAME_CHARS: Final = 200
 _ALPHABET: Final = "-./0123456789:@ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz"
 """The characters of names, in the order in which names are sorted."""
 _FIRST_LETTERS: Final = "".join(filter(str.isalnum, _ALPHABET))
+
+_Operations: TypeAlias = Operation | Sequence[Operation]
+StepOperations: TypeAlias = _Operations | Callable[[JSON], _Operations | Awaitable[_Operations]]
+"""Operations on the state, or a function that returns them for the result of a step. It may be a coroutine function."""
+
+REFUSED_CHANGE_BYTES: Final = 256 * 1024
+"""Maximum size of a refused change that is stored with the result. Of a larger one, only the refusal is stored."""
+
+Migrate: TypeAlias = Callable[[Mutation, int | None, float | None], Awaitable[int | None]]
+"""Migrates the state for a mutation with an `expected_seq`, within `timeout_s`, and returns the new `expected_seq`."""
+
+AnswerT = TypeVar("AnswerT", step_pb2.BeginStepResponse, step_pb2.EndStepResponse, step_pb2.TurnResponse)
+RequestT = TypeVar(
+    "RequestT",
+    step_pb2.BeginStepRequest,
+    step_pb2.EndStepRequest,
+    step_pb2.CompleteStepRequest,
+    step_pb2.BeginTurnRequest,
+    step_pb2.EndTurnRequest,
+)
 
 
 @reads_older_pickles
@@ -72,10 +96,10 @@ class Steps:
         self._writer = writer
         self._calls, self._ref = writer.calls, writer.ref
         self._consistency = consistency
-        self._loaded: dict[str, bytes] = {}
+        self._loaded: dict[str, bytes] = {}  # only results of completed steps, since they never change
         payloads = Payloads(writer.calls, namespace=writer.ref.namespace, actor=writer.actor, consistency=consistency)
         self.results = LargeResults(payloads, writer.calls.guard)
-        self.changes = ChangeWriter(writer, self.results, migrate)
+        self.changes = StepChanges(writer, self.results, migrate)
         self.kept_state = writer.kept_state
         self.failures: dict[str, Exception] = {}
         """Exceptions that `Agent.step` raised for failed steps, by step, at most `FAILURES`."""
@@ -109,7 +133,6 @@ class Steps:
         check_text(step=name, cause=cause)
         request = step_pb2.BeginStepRequest(name=name, retry_of=retry_of, input_digest=input_digest, cause=cause)
         answer = await self._writer.write(lambda node: node.steps.BeginStep, request, timeout_s, idempotency_key)
-        self._calls.session.saw(answer.step.revision)
         step = await self._load_result(step_of(answer.step), timeout_s)
         return BegunStep(step, answer.granted, answer.may_change_state)
 
@@ -155,7 +178,8 @@ class Steps:
         text = await self.results.store(result, timeout_s)
         check_text(step=name, cause=cause)
         end = step_pb2.EndStepRequest(name=name, attempt=attempt, result=text, cause=cause)
-        return await self._end(end, idempotency_key, timeout_s)
+        answer = await self._writer.write(lambda node: node.steps.EndStep, end, timeout_s, idempotency_key)
+        return step_of(answer.step)
 
     async def fail(
         self,
@@ -180,7 +204,8 @@ class Steps:
         message = step_pb2.StepError(type=stored.type, message=stored.message)
         check_text(step=name, cause=cause)
         end = step_pb2.EndStepRequest(name=name, attempt=attempt, error=message, cause=cause)
-        return await self._end(end, idempotency_key, timeout_s)
+        answer = await self._writer.write(lambda node: node.steps.EndStep, end, timeout_s, idempotency_key)
+        return step_of(answer.step)
 
     async def get(self, name: str, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> Step:
         """Return a step with its result.
@@ -272,13 +297,6 @@ class Steps:
         text = await self.results.load(step.result_json, timeout_s)
         return step if text is step.result_json else replace(step, result_json=text)
 
-    async def _end(
-        self, request: step_pb2.EndStepRequest, idempotency_key: str | None, timeout_s: float | None
-    ) -> Step:
-        answer = await self._writer.write(lambda node: node.steps.EndStep, request, timeout_s, idempotency_key)
-        self._calls.session.saw(answer.step.revision)
-        return step_of(answer.step)
-
     async def _load_completed(self, prefix: str, timeout_s: float | None) -> dict[str, bytes]:
         """Return the results of completed steps by name, up to `LOADED_BYTES`."""
         loaded: dict[str, bytes] = {}
@@ -363,3 +381,236 @@ def _results_in(page: step_pb2.ListStepsResponse) -> dict[str, bytes]:
         return dict(zip(page.names[:], page.results[:], strict=True))  # slices are faster than iterators
     # from an older node
     return {each.name: each.result for each in page.steps if each.status == step_pb2.STEP_STATUS_COMPLETED}
+
+
+class StepRequests:
+    """Sends the writes of one agent's steps and turns."""
+
+    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, fence: WriteEpoch, actor: str) -> None:
+        self.calls = calls
+        self.ref = ref
+        self.actor = actor
+        self.kept_state = KeptState()
+        self._fence = fence
+
+    async def write(
+        self,
+        method: Method[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float | None,
+        idempotency_key: str | None = None,
+    ) -> AnswerT:
+        """Complete a request with agent, key, epoch and actor, and send it. All attempts use the same key.
+
+        The end of a step or turn is sent even if the caller is cancelled, since its work is done.
+
+        Raises:
+            StaleOwner: the lease was lost, and is marked so.
+        """
+        request.agent.CopyFrom(self.ref)
+        request.idempotency_key = self.calls.key(idempotency_key)
+        request.epoch, request.actor = self._fence.epoch, self.actor
+        observing, log = self.calls.observing, (self.ref.agent, self.ref.branch or MAIN)
+        news = observing.news(*log)
+        if news is not None:
+            request.observed.CopyFrom(news.message)
+        key = request.idempotency_key
+        begins = isinstance(request, step_pb2.BeginStepRequest | step_pb2.BeginTurnRequest)
+
+        def send() -> Awaitable[AnswerT]:
+            sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
+            return sending if begins else self.calls.background.complete(sending, self.ref.agent)
+
+        kept_seq = self.kept_state.seq
+        answer = await self._fence.send(request, send)
+        seq = _written_seq(answer)
+        if isinstance(answer, step_pb2.BeginStepResponse) and answer.granted:  # also if the first answer was lost
+            self.kept_state.saw_begin(answer.step.begun_seq, kept_seq)
+        elif seq:
+            changes: Iterable[state_pb2.Operation]
+            changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else []
+            self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
+        if seq:
+            observing.record_carried(*log, news)
+            observing.record_write(*log, seq, seq, b"")
+        self.calls.session.saw(answer.revision if isinstance(answer, step_pb2.TurnResponse) else answer.step.revision)
+        return answer
+
+
+def _written_seq(answer: step_pb2.BeginStepResponse | step_pb2.EndStepResponse | step_pb2.TurnResponse) -> int:
+    """Return the seq of the written mutation; 0 if a retry or another client's step made the write unnecessary."""
+    match answer:
+        case step_pb2.BeginStepResponse(granted=True, replayed=False):
+            return answer.step.begun_seq
+        case step_pb2.EndStepResponse(replayed=False):
+            return answer.step.ended_seq
+        case step_pb2.TurnResponse(replayed=False):
+            return answer.seq
+        case _:
+            return 0
+
+
+@dataclass(frozen=True, slots=True)
+class StepChange:
+    """The change of the state that belongs to a step, with the conditions of an append.
+
+    Attributes:
+        expected_seq: end of the log before the step began.
+        refusal: reason why this program cannot change the state at all; None if it can.
+    """
+
+    change: StepOperations
+    schema_version: int = 0
+    expected_seq: int | None = None
+    refusal: Refused | None = None
+
+    async def operations(self, result: JSON) -> tuple[Operation, ...]:
+        """Return the operations for a result. Raises what the function of the caller raises."""
+        made = self.change(result) if callable(self.change) else self.change
+        if inspect.isawaitable(made):
+            made = await made
+        operations = (made,) if isinstance(made, Operation) else tuple(made)
+        for each in operations:
+            if not isinstance(each, Operation):
+                raise Invalid(f"a change consists of operations, as tallystick.ops makes them, not of {each!r:.100}")
+        return operations
+
+    def after(self, step: Step) -> StepChange:
+        """Return the change for the log after the step began: that moved the end of the log by one."""
+        is_next = self.expected_seq is not None and step.begun_seq == self.expected_seq + 1
+        return replace(self, expected_seq=step.begun_seq) if is_next else self
+
+
+class StepChanges:
+    """Completes the steps of one agent together with changes of the state."""
+
+    def __init__(self, writer: StepRequests, results: LargeResults, migrate: Migrate) -> None:
+        self._writer = writer
+        self._results = results
+        self._migrate = migrate
+
+    async def prepare(self, change: StepChange, timeout_s: float | None) -> StepChange:
+        """Migrate the state to the program's schema version before a step begins, as before an append.
+
+        A refusal is only noted, since the step may be completed.
+        """
+        mutation = Mutation.of(schema_version=change.schema_version)
+        try:
+            return replace(change, expected_seq=await self._migrate(mutation, change.expected_seq, timeout_s))
+        except Refused as refusal:
+            return replace(change, refusal=refusal)
+
+    async def complete(
+        self,
+        step: tuple[str, int],
+        result: JSONLike,
+        operations: Sequence[Operation],
+        change: StepChange,
+        *,
+        cause: str = "",
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Step:
+        """Complete an attempt at a step (name, attempt) with these operations. Raises as `Steps.complete`."""
+        versions, ref = self._writer.calls.versions, self._writer.ref
+        mutation = Mutation.of(*operations, schema_version=change.schema_version)
+        expected_seq = await self._migrate(mutation, change.expected_seq, timeout_s)
+        message = convert.mutation_message(*self._writer.calls.outgoing(ref.agent, (mutation,)))
+        request = step_pb2.CompleteStepRequest(
+            operations=message.operations,
+            schema_version=message.schema_version,
+            expected_seq=expected_seq,
+        )
+        try:
+            return await self._send(request, step, result, cause, idempotency_key, timeout_s)
+        except Refused:
+            versions.invalidate((ref.agent, ref.branch or MAIN))
+            raise
+
+    async def complete_or_postpone(
+        self, step: Step, result: JSON, change: StepChange, *, cause: str, timeout_s: float | None
+    ) -> Exception | None:
+        """Complete a running step with its change. If that is refused, store the result, and return the refusal.
+
+        Raises:
+            TallystickError: the result cannot be stored either, for example because another attempt is running.
+        """
+        at = (step.name, step.attempt)
+        operations: Sequence[Operation] = ()
+        try:
+            operations = await change.operations(result)
+        except Exception as error:  # noqa: BLE001 - whatever the caller's function raises: the effect has happened
+            refusal = error
+        else:
+            try:
+                await self.complete(at, result, operations, change.after(step), cause=cause, timeout_s=timeout_s)
+            except Refused as error:
+                refusal = error
+            else:
+                return None
+        request = step_pb2.CompleteStepRequest(
+            refused_change=_describe(self._redacted(operations), refusal, self._results.error)
+        )
+        await self._send(request, at, result, cause, None, timeout_s)
+        refusal.add_note(
+            f"step {step.name!r} is completed, but not its change of the state: the next call tries that again"
+        )
+        return refusal
+
+    async def make_postponed(self, step: Step, change: StepChange, *, cause: str, timeout_s: float | None) -> None:
+        """Make the change of a completed step that was refused before.
+
+        Raises: as `complete`; the change can then be tried again.
+        """
+        result = await self._results.restored(step.result, timeout_s)
+        operations = await change.operations(result)
+        try:
+            await self.complete(
+                (step.name, step.attempt + 1), result, operations, change, cause=cause, timeout_s=timeout_s
+            )
+        except Refused as error:
+            if error.reason is not Reason.STEP_CONFLICT:  # else another call made it meanwhile
+                raise
+
+    def _redacted(self, operations: Sequence[Operation]) -> Sequence[Operation]:
+        (mutation,) = self._writer.calls.outgoing(self._writer.ref.agent, (Mutation.of(*operations),))
+        return mutation.operations
+
+    async def _send(
+        self,
+        request: step_pb2.CompleteStepRequest,
+        step: tuple[str, int],
+        result: JSONLike,
+        cause: str,
+        idempotency_key: str | None,
+        timeout_s: float | None,
+    ) -> Step:
+        request.name, request.attempt = step
+        request.result = await self._results.store(result, timeout_s)
+        request.cause = cause
+        try:
+            answer = await self._writer.write(lambda node: node.steps.CompleteStep, request, timeout_s, idempotency_key)
+        except TallystickError as error:
+            if error.metadata.get("grpc_status") == "UNIMPLEMENTED":
+                raise nodes_too_old() from None
+            raise
+        return step_of(answer.step)
+
+
+def nodes_too_old() -> Unavailable:
+    """Return the error for a change that some nodes cannot read."""
+    return Unavailable("a step can change the state only once all nodes are upgraded", reason=Reason.BEHIND)
+
+
+def _describe(operations: Sequence[Operation], refusal: Exception, redact: Callable[[str], str]) -> bytes:
+    """Return a description of a refused change as JSON text.
+
+    Values of operations are JSON texts, since a value may be refused for its content.
+    """
+    reason = refusal.reason if isinstance(refusal, TallystickError) else type(refusal).__name__
+    record: dict[str, JSONLike] = {"reason": str(reason), "message": StepError.of(refusal, redact).message}
+    listed = [
+        {"kind": str(each.kind), "path": each.path, "value_json": each.value_json.decode()} for each in operations
+    ]
+    text = encode({**record, "operations": listed})
+    return text if len(text) <= REFUSED_CHANGE_BYTES else encode(record)

@@ -1,7 +1,7 @@
-"""A function that is a step: its rules, which are checked when it is decorated, and its single calls.
+"""A function that is a step: its options, which are checked when it is decorated, and its single calls.
 
-- The parameters `effect_key` and `state` are filled by the run. They are no part of the call's identity, and neither is
-  `self`.
+The parameters `effect_key` and `state` are filled by the run. They are no part of the call's identity, and neither is
+`self`.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from tallystick._util import signatures as _signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.leases.watchdog import renewed_for
 from tallystick.runs import pitfalls
-from tallystick.runs.names import check_label, function_name, once_name
+from tallystick.runs.identity import check_label, function_name, once_name
+from tallystick.runs.json_conversion import Types, argument_json
 from tallystick.runs.retry import RetryPolicy
 from tallystick.runs.scope import Scope
-from tallystick.runs.values import Types, argument_json
+from tallystick.runs.state import STATE
 
 EFFECT_KEY: Final = "effect_key"
-STATE: Final = "state"
 _FILLED: Final = frozenset({EFFECT_KEY, STATE})
 _USUAL_RETRY: Final = RetryPolicy()
 _OWNERS: Final = frozenset({"self", "cls"})

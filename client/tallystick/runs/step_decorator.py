@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tallystick.errors import Invalid
-from tallystick.runs.calls import EFFECT_KEY, StepFunction, step_function
 from tallystick.runs.frames import shortened
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.runs.step_function import EFFECT_KEY, StepFunction, step_function
 from tallystick.runs.threads import check_outside_run
 
 P = ParamSpec("P")
@@ -144,76 +144,76 @@ def step(
         Invalid: the options do not fit the function, or another function has the name.
     """
 
-    def decorate(decorated: Callable[..., Any]) -> Any:
-        if not callable(decorated):
+    def decorate(target: Callable[..., Any]) -> Any:
+        if not callable(target):
             raise Invalid("step decorates a function", metadata={"field": "function"})
         retry = RetryPolicy(retry_on=retry_on, backoff=backoff, timeout_s=timeout_s)
-        return _wrap(step_function(decorated, name=name, once_per=once_per, attempts=attempts, retry=retry))
+        return _wrap(step_function(target, name=name, once_per=once_per, attempts=attempts, retry=retry))
 
     return decorate if function is None else decorate(function)
 
 
-def _wrap(made: StepFunction) -> Callable[..., Any]:
-    called, done = _async_step(made) if made.is_async else _plain_step(made)
-    wrapped = functools.wraps(made.function)(called)
+def _wrap(decorated: StepFunction) -> Callable[..., Any]:
+    called, done = _async_step(decorated) if decorated.is_async else _plain_step(decorated)
+    wrapped = functools.wraps(decorated.function)(called)
     vars(wrapped)["done"] = done
     return wrapped
 
 
-def _plain_step(made: StepFunction) -> tuple[Callable[..., Any], Callable[..., bool]]:
+def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[..., bool]]:
     def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            with _outside_run(made, kwargs):
-                return made.function(*args, **kwargs)
+            with _outside_run(decorated, kwargs):
+                return decorated.function(*args, **kwargs)
         try:
-            return scope.run.call_from_thread(scope, made.call(args, kwargs))
+            return scope.run.call_from_thread(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
             raise shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> bool:
-        scope = _scope(made)
-        return scope.run.is_done_from_thread(scope, made, values)
+        scope = _scope(decorated)
+        return scope.run.is_done_from_thread(scope, decorated, values)
 
     return call, done
 
 
-def _async_step(made: StepFunction) -> tuple[Callable[..., Any], Callable[..., Done]]:
+def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[..., Done]]:
     async def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            with _outside_run(made, kwargs):
-                return await cast("Awaitable[object]", made.function(*args, **kwargs))
+            with _outside_run(decorated, kwargs):
+                return await cast("Awaitable[object]", decorated.function(*args, **kwargs))
         try:
-            return await scope.run.call_async(scope, made.call(args, kwargs))
+            return await scope.run.call_async(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
             raise shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> Done:
-        scope = _scope(made)
-        return Done(scope.run.is_done(scope, made, values))
+        scope = _scope(decorated)
+        return Done(scope.run.is_done(scope, decorated, values))
 
     return call, done
 
 
 @contextmanager
-def _outside_run(made: StepFunction, kwargs: dict[str, object]) -> Iterator[None]:
+def _outside_run(decorated: StepFunction, kwargs: dict[str, object]) -> Iterator[None]:
     """Call the plain function within the block, since there is no run."""
-    if made.takes_key and EFFECT_KEY not in kwargs:
+    if decorated.takes_key and EFFECT_KEY not in kwargs:
         raise TypeError(
-            f"{made.label} gets its effect_key from a run: call it in the function of agent.run. "
+            f"{decorated.label} gets its effect_key from a run: call it in the function of agent.run. "
             "For a pool of threads, use agent.executor()"
         )
-    if made.once_per or made.takes_state:
-        check_outside_run(made.label)
+    if decorated.once_per or decorated.takes_state:
+        check_outside_run(decorated.label)
     try:
         yield
     except GiveUp as given_up:
         raise given_up.error from given_up.error.__cause__
 
 
-def _scope(made: StepFunction) -> Scope:
+def _scope(decorated: StepFunction) -> Scope:
     scope = CURRENT.get()
     if scope is None:
-        raise RuntimeError(f"{made.label}.done() belongs into the function of agent.run")
+        raise RuntimeError(f"{decorated.label}.done() belongs into the function of agent.run")
     return scope

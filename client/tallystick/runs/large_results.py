@@ -95,7 +95,7 @@ def find_payloads(value: JSON) -> Iterator[PayloadRef]:
     while left:
         each = left.pop()
         if isinstance(each, dict):
-            if PAYLOAD in each and (ref := _name(each)) is not None:
+            if PAYLOAD in each and (ref := _payload_in(each)) is not None:
                 found[ref.id] = ref
             left.extend(each.values())
         elif isinstance(each, list):
@@ -103,7 +103,7 @@ def find_payloads(value: JSON) -> Iterator[PayloadRef]:
     return iter(found.values())
 
 
-def _name(value: dict[str, JSON]) -> PayloadRef | None:
+def _payload_in(value: dict[str, JSON]) -> PayloadRef | None:
     try:
         return PayloadRef.of(value)
     except Invalid:
