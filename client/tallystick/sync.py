@@ -109,7 +109,7 @@ from tallystick.outbox.entries import Entry, ReconcileReport, Written
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.outbox.reconciler import OnInterference
 from tallystick.payloads.payloads import Payloads
-from tallystick.payloads.sources import Source
+from tallystick.payloads.upload import Source
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo
 from tallystick.retention import CompactedLog, RetainedLog, Retention, RetentionInfo, RetentionPlan, RetentionPolicy
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed

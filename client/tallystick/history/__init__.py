@@ -7,12 +7,11 @@ Example:
 """
 
 from tallystick.history.apply_merge import MergeResult
-from tallystick.history.beginning import beginning, oldest_kept_state
 from tallystick.history.diff import StateChange, diff, digest
 from tallystick.history.export import export
 from tallystick.history.export_format import Signature
 from tallystick.history.export_reader import ExportReader
-from tallystick.history.hash_chain import Chain
+from tallystick.history.hash_chain import Chain, beginning, oldest_kept_state
 from tallystick.history.history import History, Point
 from tallystick.history.merge import NOTHING, MergeConflict, Merged, MergeResolver, merge
 

@@ -16,7 +16,6 @@ import orjson
 from tallystick._model.json import JSON, dumps
 from tallystick._model.log import Checkpoint, DecidedMutation
 from tallystick.errors import Compacted, Corrupt, TallystickError
-from tallystick.history.beginning import beginning
 from tallystick.history.export_format import (
     BASED_VERSION,
     FORMAT,
@@ -26,7 +25,7 @@ from tallystick.history.export_format import (
     ExportedBase,
     Sign,
 )
-from tallystick.history.hash_chain import Chain
+from tallystick.history.hash_chain import Chain, oldest_kept_state
 
 if TYPE_CHECKING:
     from tallystick._client import Client
@@ -80,7 +79,7 @@ async def is_cluster_encrypted(client: Client) -> bool:
 
 async def _base(agent: Agent, timeout_s: float | None) -> ExportedBase | None:
     """Return the state where the log begins if its first mutations were removed; None if the log is complete."""
-    kept = await beginning(agent, timeout_s=timeout_s)
+    kept = await oldest_kept_state(agent, timeout_s=timeout_s)
     if kept is None:
         return None
     there = await agent.rehydrate(seq=kept.seq, tail=0, timeout_s=timeout_s)

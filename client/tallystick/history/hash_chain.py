@@ -1,4 +1,4 @@
-"""Verify the hash chain of a log. Changing a byte of a mutation changes all later hashes.
+"""Verify the hash chain of a log from its oldest kept state. Changing a byte of a mutation changes all later hashes.
 
 The hash of a mutation is SHA-256 over: the previous hash (nothing at seq 1), seq (u64), time in ms (u64), the length of
 the actor (u32), the actor in UTF-8, and the mutation's bytes as committed; numbers are big-endian. The nodes have their
@@ -7,12 +7,16 @@ own implementation, so that this check does not share their errors.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import struct
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from tallystick._model.log import DecidedMutation
+from tallystick._model.log import DecidedMutation, StateDigest
 from tallystick.errors import Corrupt
+
+if TYPE_CHECKING:
+    from tallystick.agents.agent import Agent
 
 _HEAD: Final = struct.Struct(">QQI")
 
@@ -21,7 +25,7 @@ class Chain:
     """A position in the hash chain of a log.
 
     Example:
-        first = await beginning(agent)
+        first = await oldest_kept_state(agent)
         chain = Chain() if first is None else Chain(seq=first.seq, head=first.hash)
         async for mutation in agent.log(raw=True):
             chain.follow(mutation)
@@ -53,3 +57,26 @@ class Chain:
 
 def _broken(seq: int, why: str) -> Corrupt:
     return Corrupt(f"{why}: the mutation at seq {seq} differs from the committed one", metadata={"seq": str(seq)})
+
+
+async def oldest_kept_state(agent: Agent, *, timeout_s: float | None = None) -> StateDigest | None:
+    """Return the point after which the log has all its mutations; None if it is complete.
+
+    Example:
+        first = await oldest_kept_state(agent)
+        chain = Chain() if first is None else Chain(seq=first.seq, head=first.hash)
+
+    Raises:
+        NotFound: the agent does not exist.
+        Compacted: the log was compacted meanwhile: call it again.
+    """
+    async with contextlib.aclosing(agent.log(timeout_s=timeout_s)) as log:
+        first = await anext(log, None)
+    if first is not None:
+        return await agent.state_digest(seq=first.seq - 1, timeout_s=timeout_s) if first.seq > 1 else None
+    head = await agent.state_digest(timeout_s=timeout_s)  # a new branch without mutations, whose parent's were removed
+    return head if head.seq else None
+
+
+beginning = oldest_kept_state
+"""The same as `oldest_kept_state`."""

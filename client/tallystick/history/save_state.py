@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class _Known:
+class _StateAtSeq:
     """The state at a seq."""
 
     seq: int
@@ -52,7 +52,7 @@ class StateSaver:
         self._agent = agent
         self._keep = keep
         self._redact = redact
-        self._known: _Known | None = None
+        self._known: _StateAtSeq | None = None
 
     def forget(self) -> None:
         """Discard the state in memory, for example after the agent was deleted."""
@@ -103,7 +103,7 @@ class StateSaver:
             goal, made = self._change(known.state, goal, len(text))
             done = await self._append(made, known.seq, cause, write, timeout_s) if made else None
             if done is not None:
-                self._known = _Known(done.seq, goal)
+                self._known = _StateAtSeq(done.seq, goal)
                 return done
             before, known = known, await self._now(known, timeout_s)
             if not made and known is before:
@@ -137,19 +137,19 @@ class StateSaver:
                 raise
             return None
 
-    async def _now(self, known: _Known, timeout_s: float | None) -> _Known:
+    async def _now(self, known: _StateAtSeq, timeout_s: float | None) -> _StateAtSeq:
         """Return the current state, reading it only if its digest differs from the known one."""
         if known.seq:
             with contextlib.suppress(NotFound):  # deleted meanwhile: starts again from an empty state
                 kept = await self._agent.state_digest(consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
                 if kept.digest == digest(known.state):
-                    return known if kept.seq == known.seq else _Known(kept.seq, known.state)
+                    return known if kept.seq == known.seq else _StateAtSeq(kept.seq, known.state)
         head = await self._head(timeout_s)
         return known if head.seq == known.seq == 0 else head
 
-    async def _head(self, timeout_s: float | None) -> _Known:
+    async def _head(self, timeout_s: float | None) -> _StateAtSeq:
         head = await self._agent.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
-        return _Known(head.seq, head.state)
+        return _StateAtSeq(head.seq, head.state)
 
 
 def _operations_between(before: JSON, wanted: JSON, wanted_bytes: int) -> list[Operation]:

@@ -15,7 +15,7 @@ from tallystick._model.schemas import is_schema_migration
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class UndoChange:
     """A change of the state: the mutations with the seqs `first` to `last`."""
 
     first: int
@@ -30,8 +30,8 @@ class UndoStack:
     needed to know.
     """
 
-    undo: tuple[Step, ...]
-    redo: tuple[Step, ...]
+    undo: tuple[UndoChange, ...]
+    redo: tuple[UndoChange, ...]
     is_cut: bool = False
 
 
@@ -42,8 +42,8 @@ def stacks(log: Sequence[DecidedMutation]) -> UndoStack:
     its own, also a revert of an older change, and clears the redos. Changes before a revert of unknown kind can be
     neither undone nor redone.
     """
-    undo: list[Step] = []
-    redo: list[Step] = []
+    undo: list[UndoChange] = []
+    redo: list[UndoChange] = []
     first = log[0].seq if log else 0
     is_cut = False
     for step, reverts in _steps(log):
@@ -67,8 +67,8 @@ def stacks_of_actor(log: Sequence[DecidedMutation], actor: str) -> UndoStack:
 
     Anyone may have undone or redone them. A new change of the actor clears the redos; changes of others do not matter.
     """
-    undo: list[Step] = []
-    redo: list[Step] = []
+    undo: list[UndoChange] = []
+    redo: list[UndoChange] = []
     first = log[0].seq if log else 0
     actors = {mutation.seq: mutation.actor for mutation in log}
     is_cut = False
@@ -102,18 +102,20 @@ def from_a_boundary(log: Sequence[DecidedMutation]) -> Sequence[DecidedMutation]
     return log[next(at, len(log)) :]
 
 
-def _steps(log: Sequence[DecidedMutation]) -> list[tuple[Step, int]]:
-    steps: list[tuple[Step, int]] = []
+def _steps(log: Sequence[DecidedMutation]) -> list[tuple[UndoChange, int]]:
+    steps: list[tuple[UndoChange, int]] = []
     appended = 0  # first seq of the append that the previous step belongs to
     for mutation in log:
         if not mutation.operations or is_schema_migration(mutation):
             continue
         reverts = mutation.mutation.reverts
         is_same_append = mutation.append_index > 0 and mutation.seq - mutation.append_index == appended
-        is_same_revert = reverts > 0 and steps and steps[-1] == (Step(steps[-1][0].first, mutation.seq - 1), reverts)
+        is_same_revert = (
+            reverts > 0 and steps and steps[-1] == (UndoChange(steps[-1][0].first, mutation.seq - 1), reverts)
+        )
         if steps and (is_same_append or is_same_revert):
-            steps[-1] = (Step(steps[-1][0].first, mutation.seq), steps[-1][1])
+            steps[-1] = (UndoChange(steps[-1][0].first, mutation.seq), steps[-1][1])
         else:
-            steps.append((Step(mutation.seq, mutation.seq), reverts))
+            steps.append((UndoChange(mutation.seq, mutation.seq), reverts))
         appended = mutation.seq - mutation.append_index
     return steps

@@ -1,4 +1,4 @@
-"""Entries of an outbox and their outcomes.
+"""Entries of an outbox, their outcomes, and the batches in which they are sent.
 
 queued --> appended   committed without changes
        --> rebased    committed with changes that resolve conflicts
@@ -9,12 +9,27 @@ queued --> appended   committed without changes
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final
 
 import orjson
 
+from tallystick._model.json import JSON, decode
 from tallystick._model.log import Mutation
+from tallystick.errors import Refused
 from tallystick.history.merge import MergeConflict
+from tallystick.outbox.apply_operations import apply
+from tallystick.v1 import state_pb2
+
+# Several requests on one stream would be wrong: after a concurrent mutation the first one is refused, but the
+# `expected_seq` of the second one fits, which then would be applied without the first.
+BATCH_ENTRIES: Final = 256
+"""Maximum number of entries in one append."""
+
+BATCH_MUTATIONS: Final = 1000  # limit of a node for one append
+BATCH_BYTES: Final = 1024 * 1024
 
 
 class Fate(enum.StrEnum):
@@ -61,7 +76,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class EntryResult:
     """The outcome of one entry in a report. `conflicts` are those of a rebase that the resolver left."""
 
     number: int
@@ -77,8 +92,8 @@ class Settled:
         return self.fate
 
 
-EntryResult = Settled
-"""The same as `Settled`."""
+Settled = EntryResult
+"""The same as `EntryResult`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +107,7 @@ class ReconcileReport:
         head_seq: end of the log now.
     """
 
-    settled: tuple[Settled, ...]
+    settled: tuple[EntryResult, ...]
     branch: str
     base_seq: int
     head_seq: int
@@ -119,7 +134,7 @@ def report_from(text: bytes) -> ReconcileReport | None:
     if not text:
         return None
     settled, branch, base_seq, head_seq = orjson.loads(text)
-    fates = tuple(Settled(number, Fate(fate), seq, where, reason) for number, fate, seq, where, reason in settled)
+    fates = tuple(EntryResult(number, Fate(fate), seq, where, reason) for number, fate, seq, where, reason in settled)
     return ReconcileReport(fates, branch, base_seq, head_seq)
 
 
@@ -150,3 +165,160 @@ class Written:
 
     number: int
     seq: int | None
+
+
+class Round:
+    """Entries that build on one state of the log, with their outcomes. An append costs the same for any number of them.
+
+    Attributes:
+        base: that state.
+        seq: end of the log, with the entries that were appended without changes.
+        version: schema version of the state there; None if it is unknown.
+        has_rebased: an entry was committed with changes, so the log has another state than the entries lead to.
+        branch: the branch that entries were committed to, or "". Then too the log has another state.
+        appended_bytes: size of the entries that were appended without changes.
+        unwritten: numbers of committed entries whose outcome is not in the file yet.
+    """
+
+    def __init__(self, base: Base, entries: Iterable[Entry] = ()) -> None:
+        self.base = base
+        self.seq = base.seq
+        self.version = base.version
+        self.has_rebased = False
+        self.branch = ""
+        self.appended_bytes = 0
+        self.unwritten: set[int] = set()
+        self._entries: dict[int, Entry] = {}
+        self._queued: dict[int, Entry] = {}
+        self._appended: dict[int, Entry] = {}
+        for entry in entries:
+            self.put(entry)
+
+    @property
+    def entries(self) -> Collection[Entry]:
+        """All entries, in order."""
+        return self._entries.values()
+
+    @property
+    def queued(self) -> Collection[Entry]:
+        """The entries that are not committed yet, in order."""
+        return self._queued.values()
+
+    @property
+    def appended(self) -> Collection[Entry]:
+        """The entries that were appended without changes."""
+        return self._appended.values()
+
+    @property
+    def lacks_version(self) -> bool:
+        """Whether the log must be asked for the schema version of the base, or of entries that name none."""
+        if self.base.version is not None or not self.seq:
+            return False
+        return not self.base.is_unwritten or any(
+            each.operations and not each.schema_version for entry in self.entries for each in entry.mutations
+        )
+
+    def get(self, number: int) -> Entry:
+        """Return the entry with this number."""
+        return self._entries[number]
+
+    def put(self, entry: Entry) -> None:
+        """Add or replace an entry."""
+        self._entries[entry.number] = entry
+        if entry.fate is Fate.QUEUED:
+            self._queued[entry.number] = entry
+        else:
+            self._queued.pop(entry.number, None)
+        self.has_rebased = self.has_rebased or entry.fate is Fate.REBASED
+        self.branch = entry.branch or self.branch
+        if entry.fate is Fate.APPENDED and entry.number not in self._appended:
+            self._appended[entry.number] = entry
+            self.appended_bytes += entry.size_bytes
+            self.seq = max(self.seq, entry.seq)
+            self.version = max((each.schema_version for each in entry.mutations if each.operations), default=0) or (
+                self.version
+            )
+
+    def remove(self, numbers: Iterable[int]) -> None:
+        """Remove entries; unknown numbers are ignored."""
+        for number in numbers:
+            self._entries.pop(number, None)
+            self._queued.pop(number, None)
+            self.unwritten.discard(number)
+            if number in self._appended:
+                self.appended_bytes -= self._appended.pop(number).size_bytes
+
+    def state(self) -> JSON:
+        """Return the base with all entries that were not refused.
+
+        An entry that depends on a refused one, and does not fit without it, is left out.
+        """
+        return _apply_entries(self.base, (entry for entry in self._entries.values() if entry.fate is not Fate.REFUSED))
+
+    def appended_state(self) -> JSON:
+        """Return the state of the log at `seq`."""
+        return _apply_entries(self.base, self.appended)
+
+    def state_with(self, fates: Collection[Fate]) -> JSON:
+        """Return the base with the entries that have one of these outcomes."""
+        return _apply_entries(self.base, (entry for entry in self._entries.values() if entry.fate in fates))
+
+    def move_base(self, base: Base) -> None:
+        """Let the entries build on another state of the log, which has the appended ones."""
+        self.remove(list(self._appended))
+        self.base, self.seq, self.version = base, base.seq, base.version
+
+
+def _apply_entries(base: Base, entries: Iterable[Entry]) -> JSON:
+    state = decode(base.state_json)
+    for entry in entries:
+        with suppress(Refused):
+            state = apply(state, entry.mutations)
+    return state
+
+
+def last_attempt(queued: Iterable[Entry]) -> list[Entry]:
+    """Return the entries of the attempt with unknown outcome, if there is one.
+
+    Several entries are sent in one append, and the file stores the attempt with the first of them. The others are found
+    by the random ids of their first mutations, which follow in the attempt.
+
+    Args:
+        queued: entries that are not committed, in order.
+    """
+    entries = iter(queued)
+    first = next(entries, None)
+    if first is None or not first.attempt:
+        return []
+    sent = state_pb2.AppendRequest.FromString(first.attempt).mutations
+    batch, at = [first], len(first.mutations)
+    for entry in entries:
+        made = entry.mutations[0].id
+        if at >= len(sent) or not made or sent[at].id != made:
+            break
+        batch.append(entry)
+        at += len(entry.mutations)
+    return batch
+
+
+def next_batch(queued: Iterable[Entry], most: int) -> list[Entry]:
+    """Return the first entries that fit into one append, at most `most`."""
+    batch: list[Entry] = []
+    mutations = size_bytes = 0
+    for entry in queued:
+        mutations += len(entry.mutations)
+        size_bytes += entry.size_bytes
+        is_full = len(batch) >= most or mutations > BATCH_MUTATIONS or size_bytes > BATCH_BYTES
+        if batch and (is_full or entry.attempt):
+            break
+        batch.append(entry)
+    return batch
+
+
+def committed_entries(batch: Sequence[Entry], last_seq: int, fate: Fate, branch: str) -> list[Entry]:
+    """Return the committed entries with their seqs, given the seq of the last mutation."""
+    seq, done = last_seq, []
+    for entry in reversed(batch):
+        done.append(replace(entry, attempt=b"", fate=fate, seq=seq, branch=branch))
+        seq -= len(entry.mutations)
+    return done[::-1]

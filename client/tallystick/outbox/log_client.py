@@ -19,7 +19,7 @@ from tallystick._rpc.calls import Calls
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, Reason, TallystickError
 from tallystick.leases.write_epoch import NO_LEASE
 from tallystick.schemas.compatible_versions import StateSchemas
-from tallystick.schemas.migration_results import Brought
+from tallystick.schemas.migration_results import MigrationResult
 from tallystick.schemas.upcasters import UpcasterChain
 from tallystick.schemas.version_cache import newer
 from tallystick.v1 import common_pb2, state_pb2
@@ -241,7 +241,7 @@ class LogClient:
             schemas = await StateSchemas.load(self._calls, self.agent.namespace, timeout_s)
             schemas.check_compatible(self.agent.name, older or 0, newer_version)
 
-    async def _migrate(self, timeout_s: float | None) -> Brought | None:
+    async def _migrate(self, timeout_s: float | None) -> MigrationResult | None:
         try:
             return await self.agent.migrate(timeout_s=timeout_s)
         except TallystickError:

@@ -26,8 +26,7 @@ from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.retry import wait_s
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError, Unavailable, Undecided
 from tallystick.history.merge import MergeResolver
-from tallystick.outbox.batches import last_attempt
-from tallystick.outbox.entries import Entry, ReconcileReport, Written, report_bytes, report_from
+from tallystick.outbox.entries import Entry, ReconcileReport, Written, last_attempt, report_bytes, report_from
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.reconciler import BRANCH, OnInterference, Reconciler
 from tallystick.outbox.storage import OutboxStorage
@@ -56,7 +55,7 @@ class Outbox:
 
     def __init__(
         self,
-        line: LogClient,
+        log: LogClient,
         path: str | Path,
         *,
         patience_s: float = DEFAULT_PATIENCE_S,
@@ -64,8 +63,8 @@ class Outbox:
         write_back: bool = False,
         assume_new: bool = False,
     ) -> None:
-        self._line = line
-        self._entries = StoredEntries(OutboxStorage(Path(path), line.owner, line.store_keys))
+        self._log = log
+        self._entries = StoredEntries(OutboxStorage(Path(path), log.owner, log.store_keys))
         self._patience_s = patience_s
         self._auto_offline = auto_offline
         self._write_back = write_back
@@ -86,7 +85,7 @@ class Outbox:
         self._last_report: ReconcileReport | None = None
 
     def __repr__(self) -> str:
-        return f"Outbox({self._line.agent.name!r}, is_online={self.is_online})"
+        return f"Outbox({self._log.agent.name!r}, is_online={self.is_online})"
 
     async def __aenter__(self) -> Self:
         """Open the file, and read the log if a node answers.
@@ -178,9 +177,9 @@ class Outbox:
         async with self._adding:
             if self._entries.is_closed:
                 raise Unavailable("the outbox is closed", reason=Reason.STOPPING)
-            observed = mutations[0].observed or self._line.observed()
+            observed = mutations[0].observed or self._log.observed()
             first = replace(mutations[0], id=secrets.token_bytes(16), observed=observed)
-            made = tuple(self._line.stamped((first, *mutations[1:])))
+            made = tuple(self._log.stamped((first, *mutations[1:])))
             try:
                 number = await run_uncancelled(self._add(made))
                 if self._write_back or not self.is_online:
@@ -254,13 +253,13 @@ class Outbox:
             if not (has_base or is_loaded):
                 await run_uncancelled(self._entries.start_empty())
         with suppress(*_OUT_OF_REACH):
-            await self._entries.migrate(self._line, self._patience_s)
+            await self._entries.migrate(self._log, self._patience_s)
         self._sender = asyncio.create_task(self._keep_sending(), name="tallystick outbox")
         if self._entries.round.queued:
             self._majority_lost()
 
     def _add(self, made: tuple[Mutation, ...]) -> Coroutine[object, object, int]:
-        return self._entries.add(made, self._line.outside.new_key(), made_offline=not self.is_online)
+        return self._entries.add(made, self._log.outside.new_key(), made_offline=not self.is_online)
 
     async def _choose_offline(self) -> None:
         await self._entries.run(lambda: self._entries.file.set_offline(offline=True))
@@ -269,7 +268,7 @@ class Outbox:
     async def _load_committed_state(self, *, must: bool) -> bool:
         """Start with the committed state. Return False if no node answers."""
         try:
-            head = await self._line.head(None if must else self._patience_s)
+            head = await self._log.head(None if must else self._patience_s)
         except _OUT_OF_REACH as error:
             if must:
                 error.add_note("A new outbox needs the agent's state. With `assume_new=True` it starts empty instead.")
@@ -341,7 +340,7 @@ class Outbox:
         Args:
             has_report: a report of the entries follows, and then the state is loaded.
         """
-        await self._entries.migrate(self._line, timeout_s)
+        await self._entries.migrate(self._log, timeout_s)
         interference: Refused | None
         if await self._entries.run(self._entries.file.settling):
             interference = Conflict(
@@ -395,7 +394,7 @@ class Outbox:
             self._entries.add_refusals(reconciler.refusals)
 
     async def _end_round(self, reconciler: Reconciler, timeout_s: float | None) -> ReconcileReport:
-        head = await self._line.head(timeout_s)
+        head = await self._log.head(timeout_s)
         branch = next((each.branch for each in reversed(reconciler.settled) if each.branch), "")
         report = ReconcileReport(reconciler.settled, branch, reconciler.left_seq, head.seq)
         await run_uncancelled(self._finish_reconciliation(head, report))
@@ -409,7 +408,7 @@ class Outbox:
         self._last_report = report
 
     def _reconciler(self, timeout_s: float | None) -> Reconciler:
-        return Reconciler(self._line, self._entries.file, self._entries.run, self._entries.round, timeout_s)
+        return Reconciler(self._log, self._entries.file, self._entries.run, self._entries.round, timeout_s)
 
     async def _keep_sending(self) -> None:
         """Send stored entries when a majority is back, unless a choice or a concurrent write requires `reconcile`."""
@@ -426,7 +425,7 @@ class Outbox:
                 except _OUT_OF_REACH:
                     self._majority_lost()
                     attempt += 1
-                    await asyncio.sleep(wait_s(attempt, self._line.outside.rng))
+                    await asyncio.sleep(wait_s(attempt, self._log.outside.rng))
                 except TallystickError:
                     break  # damaged file or log, or no access: the next append or reconciliation raises it
 
@@ -439,7 +438,7 @@ class Outbox:
                     raise Unavailable("another client holds the lease of the agent")
                 await self._shorten()
             return
-        head = await self._line.head(self._patience_s)
+        head = await self._log.head(self._patience_s)
         async with self._adding, self._busy:
             if self._cut_off and not self._entries.round.queued and head.seq >= self.seq:
                 await run_uncancelled(self._entries.restart(head))

@@ -34,16 +34,19 @@ from tallystick.history.diff_operations import cost_bytes, noop_operation, opera
 from tallystick.history.diff_operations import mutations as as_mutations
 from tallystick.history.merge import MergeConflict, MergeResolver, Resolving, merge
 from tallystick.outbox.apply_operations import apply
-from tallystick.outbox.batches import (
+from tallystick.outbox.entries import (
     BATCH_BYTES,
     BATCH_ENTRIES,
     BATCH_MUTATIONS,
+    Base,
+    Entry,
+    EntryResult,
+    Fate,
+    Round,
     committed_entries,
     last_attempt,
     next_batch,
 )
-from tallystick.outbox.entries import Base, Entry, Fate, Settled
-from tallystick.outbox.entry_outcomes import Round
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.storage import OutboxStorage
 
@@ -90,9 +93,9 @@ class Reconciler:
     """
 
     def __init__(
-        self, line: LogClient, file: OutboxStorage, run: RunInThread, entries: Round, timeout_s: float | None
+        self, log: LogClient, file: OutboxStorage, run: RunInThread, entries: Round, timeout_s: float | None
     ) -> None:
-        self._line, self._file, self._run = line, file, run
+        self._log, self._file, self._run = log, file, run
         self._round = entries
         self._timeout_s = timeout_s
         self._tentative = 0
@@ -101,11 +104,11 @@ class Reconciler:
         self.has_new_base = False
 
     @property
-    def settled(self) -> tuple[Settled, ...]:
+    def settled(self) -> tuple[EntryResult, ...]:
         """The outcomes of the entries that were made offline."""
         conflicts = self._conflicts
         return tuple(
-            Settled(each.number, each.fate, each.seq, each.branch, each.reason, conflicts.get(each.number, ()))
+            EntryResult(each.number, each.fate, each.seq, each.branch, each.reason, conflicts.get(each.number, ()))
             for each in self._round.entries
             if each.made_offline
         )
@@ -134,7 +137,7 @@ class Reconciler:
         self._tentative = tentative
         if self._round.branch and self._round.queued:
             return Conflict(f"the entries before these are on the branch {self._round.branch}: call reconcile")
-        return await self._append_queued(self._line, self._round.seq, Fate.APPENDED, is_over)
+        return await self._append_queued(self._log, self._round.seq, Fate.APPENDED, is_over)
 
     async def branch(self, name: str, prefix: str) -> None:
         """Append the queued entries to a new branch, forked where they were made.
@@ -146,14 +149,14 @@ class Reconciler:
         """
         for _ in range(ATTEMPTS):
             try:
-                line, seq = await self._open_branch(name, prefix)
+                log, seq = await self._open_branch(name, prefix)
             except (NotFound, Compacted) as gone:  # the log has no point to fork from any more
                 refused: Refused | None = gone
                 break
-            refused = await self._append_queued(line, seq, Fate.BRANCHED, lambda: False)
+            refused = await self._append_queued(log, seq, Fate.BRANCHED, lambda: False)
             if refused is None:
                 return
-            taken = {each.name for each in await self._line.branches(prefix, 0, self._timeout_s)}
+            taken = {each.name for each in await self._log.branches(prefix, 0, self._timeout_s)}
             name = next(new for number in count(2) if (new := f"{prefix}{self._round.seq}-{number}") not in taken)
             await self._run(partial(self._file.store_reconciliation, BRANCH + name))
         if refused is not None:
@@ -161,13 +164,13 @@ class Reconciler:
 
     async def rebase(self, resolve: MergeResolver | None) -> None:
         """Apply the changes of each queued entry to the current state."""
-        found = await self._line.head(self._timeout_s)
+        found = await self._log.head(self._timeout_s)
         if self._round.seq:  # else the agent was new, and its state had no version
             version = self._round.version
             if version is None:
-                version = await self._line.version_at(self._round.seq, self._timeout_s)
+                version = await self._log.version_at(self._round.seq, self._timeout_s)
             try:
-                await self._line.check_compatible(version, found, self._timeout_s)
+                await self._log.check_compatible(version, found, self._timeout_s)
             except Conflict as gap:
                 await self.refuse(gap)
                 return
@@ -196,9 +199,9 @@ class Reconciler:
     async def record_committed(self) -> None:
         """Record entries that are in the log already, since the file was restored from a copy."""
         ids = self._queued_by_id()
-        if ids and (seqs := await self._line.seqs_of(ids.keys(), self._round.seq, self._timeout_s)):
+        if ids and (seqs := await self._log.seqs_of(ids.keys(), self._round.seq, self._timeout_s)):
             found = [(ids[id_], at) for id_, at in seqs.items()]
-            await self._record_found(self._line, self._round.seq, Fate.APPENDED, found)
+            await self._record_found(self._log, self._round.seq, Fate.APPENDED, found)
 
     async def record_branched(self, prefix: str) -> None:
         """Record entries that are on a branch already, since the file was restored from a copy.
@@ -206,10 +209,10 @@ class Reconciler:
         Args:
             prefix: how the names of this outbox's branches begin.
         """
-        for branch in await self._line.branches(prefix, self._round.seq, self._timeout_s):
+        for branch in await self._log.branches(prefix, self._round.seq, self._timeout_s):
             ids = self._queued_by_id()
-            line = self._line.on_branch(branch.name)
-            if seqs := await line.seqs_of(ids.keys(), branch.fork_seq, self._timeout_s):
+            log = self._log.on_branch(branch.name)
+            if seqs := await log.seqs_of(ids.keys(), branch.fork_seq, self._timeout_s):
                 found = [(ids[id_], at + len(ids[id_].mutations) - 1) for id_, at in seqs.items()]
                 await self._store_entries(
                     [done for each, seq in found for done in committed_entries([each], seq, Fate.BRANCHED, branch.name)]
@@ -232,18 +235,16 @@ class Reconciler:
         """Return the branch for the queued entries, and its last seq before them. It continues the earlier entries."""
         branched = [entry for entry in self._round.entries if entry.fate is Fate.BRANCHED]
         if not branched:
-            return await self._line.fork(name, self._round.seq, self._timeout_s), self._round.seq
-        parent, seq = self._line.on_branch(branched[-1].branch), branched[-1].seq
+            return await self._log.fork(name, self._round.seq, self._timeout_s), self._round.seq
+        parent, seq = self._log.on_branch(branched[-1].branch), branched[-1].seq
         if name == branched[-1].branch:
             return parent, seq
-        for each in await self._line.branches(prefix, 0, self._timeout_s):
+        for each in await self._log.branches(prefix, 0, self._timeout_s):
             if each.name == name and (each.parent, each.fork_seq) != (branched[-1].branch, seq):
                 return parent, seq  # the file is from a copy, and its entries had gone on to another branch
         return await parent.fork(name, seq, self._timeout_s), seq
 
-    async def _append_queued(
-        self, line: LogClient, seq: int, fate: Fate, is_over: Callable[[], bool]
-    ) -> Refused | None:
+    async def _append_queued(self, log: LogClient, seq: int, fate: Fate, is_over: Callable[[], bool]) -> Refused | None:
         """Append the queued entries, as many at once as possible. A refused entry is found by halving the batch."""
         last = max((entry.number for entry in self._round.queued), default=0)
         suspects = 0  # a refused entry is among this many of the next ones
@@ -254,7 +255,7 @@ class Reconciler:
             if not batch or batch[0].number > last:
                 break
             was_begun = bool(batch[0].attempt)
-            refused = await self._append(batch, line, seq, fate)
+            refused = await self._append(batch, log, seq, fate)
             if refused is None:
                 seq = self._round.get(batch[-1].number).seq
                 suspects = max(0, suspects - len(batch))
@@ -264,7 +265,7 @@ class Reconciler:
             moved_seq = 0
             if refused.reason in {Reason.SEQ_CONFLICT, Reason.KEY_REUSED} and moves < ATTEMPTS:
                 moves += 1
-                moved_seq = await self._find_end(line, seq, fate)
+                moved_seq = await self._find_end(log, seq, fate)
             if moved_seq:
                 seq = moved_seq
             elif _is_interference(refused) if fate is Fate.APPENDED else refused.reason is Reason.SEQ_CONFLICT:
@@ -276,22 +277,22 @@ class Reconciler:
                 suspects = len(batch)
         return None
 
-    async def _find_end(self, line: LogClient, seq: int, fate: Fate) -> int:
+    async def _find_end(self, log: LogClient, seq: int, fate: Fate) -> int:
         """Return the end of the log if what follows a seq does not interfere with the queued entries, else 0.
 
         That are entries which were committed before the file was restored from a copy, mutations that left the state as
         it was, and those that this program wrote under its lease at other places of the state.
         """
         queued = self._queued_by_id()
-        changes = await line.changes_since(seq, queued.keys(), self._timeout_s)
+        changes = await log.changes_since(seq, queued.keys(), self._timeout_s)
         if changes is None:
             return 0
         if changes.found:
-            return await self._record_found(line, seq, fate, [(queued[id_], at) for id_, at in changes.found.items()])
+            return await self._record_found(log, seq, fate, [(queued[id_], at) for id_, at in changes.found.items()])
         if not changes.changes_state:
             return changes.seq
         try:
-            head = await line.head(self._timeout_s)
+            head = await log.head(self._timeout_s)
         except Denied:
             raise
         except Refused:  # it cannot be compared, for example since a newer program migrated it
@@ -299,7 +300,7 @@ class Reconciler:
         made_for = self._round.state_with({Fate.APPENDED, fate})
         if same(head.state, made_for):
             return head.seq
-        if fate is not Fate.APPENDED or not await line.is_own(changes, self._timeout_s):
+        if fate is not Fate.APPENDED or not await log.is_own(changes, self._timeout_s):
             return 0
         if merge(made_for, head.state, self._round.state()).conflicts:
             return 0
@@ -309,13 +310,13 @@ class Reconciler:
     def _queued_by_id(self) -> dict[bytes, Entry]:
         return {entry.mutations[0].id: entry for entry in self._round.queued if entry.mutations[0].id}
 
-    async def _record_found(self, line: LogClient, seq: int, fate: Fate, found: Sequence[tuple[Entry, int]]) -> int:
+    async def _record_found(self, log: LogClient, seq: int, fate: Fate, found: Sequence[tuple[Entry, int]]) -> int:
         """Record entries that are in the log already, and return the end of those that follow each other from `seq`."""
         done = []
         for entry, at in found:
             if at == seq + 1:
                 seq = at + len(entry.mutations) - 1
-                branch = line.agent.branch if fate is Fate.BRANCHED else ""
+                branch = log.agent.branch if fate is Fate.BRANCHED else ""
                 done.append(replace(entry, attempt=b"", fate=fate, seq=seq, branch=branch))
             else:
                 done.append(replace(entry, attempt=b"", fate=Fate.REBASED, seq=at))
@@ -347,14 +348,14 @@ class Reconciler:
             batch, made, value = _rebased_batch(self._round.queued, before, head, resolve)
         if len(batch) <= 1:
             return head, 0
-        refused = await self._append(batch, self._line, head.seq if head else 0, Fate.REBASED, made)
+        refused = await self._append(batch, self._log, head.seq if head else 0, Fate.REBASED, made)
         if isinstance(refused, Compacted):  # they may be in the log
             await self._refuse(batch, refused)
         last = self._round.get(batch[-1].number)
         return Head(last.seq, value, head.version) if head and made and refused is None else None, last.number
 
     async def _head(self) -> Head:
-        found = await self._line.head(self._timeout_s)
+        found = await self._log.head(self._timeout_s)
         return Head(found.seq, found.state, found.given_version)
 
     async def _rebase(
@@ -374,7 +375,7 @@ class Reconciler:
                     break
                 value = merged.value
                 made = rebase_mutations(entry.mutations, head, value)
-            refused = await self._append([entry], self._line, head.seq, Fate.REBASED, made)
+            refused = await self._append([entry], self._log, head.seq, Fate.REBASED, made)
             if refused is None:
                 return Head(self._round.get(entry.number).seq, value, head.version) if made else None
             was_stale = bool(entry.attempt) and refused.reason is Reason.STALE_OWNER  # made under an earlier lease
@@ -387,19 +388,19 @@ class Reconciler:
         return head
 
     async def _append(
-        self, batch: Sequence[Entry], line: LogClient, expected_seq: int, fate: Fate, made: Sequence[Mutation] = ()
+        self, batch: Sequence[Entry], log: LogClient, expected_seq: int, fate: Fate, made: Sequence[Mutation] = ()
     ) -> Refused | None:
         """Append entries together. Return None, or the refusal; then no attempt is left."""
         first = batch[0]
         was_begun = bool(first.attempt)
         if not was_begun:
-            expected_seq = await line.migrated_end(expected_seq, self._timeout_s)
+            expected_seq = await log.migrated_end(expected_seq, self._timeout_s)
         try:
             if not was_begun:
                 mutations = made or [mutation for entry in batch for mutation in entry.mutations]
-                first = replace(first, attempt=line.message(mutations, first.key, expected_seq))
+                first = replace(first, attempt=log.message(mutations, first.key, expected_seq))
                 await self._store_entries([first], has_batch=len(batch) > 1)
-            seq = await line.send(first.attempt, self._timeout_s)
+            seq = await log.send(first.attempt, self._timeout_s)
         except Unavailable:
             if not was_begun and self._tentative in (entry.number for entry in batch):
                 await self._store_entries([replace(first, attempt=b"")])
@@ -413,13 +414,13 @@ class Reconciler:
             if "erased" in why.metadata:  # it was applied, so it must not be sent again under a new key
                 refused = Compacted(why.message)
             try:
-                seq = await line.find(first.attempt, self._timeout_s) if was_begun else 0
+                seq = await log.find(first.attempt, self._timeout_s) if was_begun else 0
             except Compacted as gone:  # it may have been applied, so it must not be sent again
                 refused = gone
             if not seq:
-                await self._store_entries([replace(first, attempt=b"", key=line.outside.new_key())])
+                await self._store_entries([replace(first, attempt=b"", key=log.outside.new_key())])
                 return refused
-        done = committed_entries(batch, seq, fate, line.agent.branch if fate is Fate.BRANCHED else "")
+        done = committed_entries(batch, seq, fate, log.agent.branch if fate is Fate.BRANCHED else "")
         try:
             await self._store_entries(done)
         except Overloaded:  # disk full: the file keeps the attempt, and the next process finds it in the log

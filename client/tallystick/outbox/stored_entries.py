@@ -9,22 +9,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final, NamedTuple, TypeVar
 
-from tallystick._model.json import JSON, encode
+from tallystick import ops
+from tallystick._model.json import JSON, decode, encode
 from tallystick._model.log import Mutation, Snapshot
 from tallystick._rpc.cancellation import run_uncancelled
 from tallystick.errors import Overloaded, Refused, Undecided
+from tallystick.history.diff import diff
+from tallystick.history.diff_operations import MUTATION_OPERATIONS, noop_operation, operations
 from tallystick.outbox.apply_operations import apply
-from tallystick.outbox.entries import Base, Entry, Fate
-from tallystick.outbox.entry_outcomes import Round
+from tallystick.outbox.entries import Base, Entry, Fate, Round
 from tallystick.outbox.log_client import LogClient
-from tallystick.outbox.migrate_entries import migrate_entries, with_version
 from tallystick.outbox.storage import OutboxStorage
-from tallystick.schemas.version_cache import has_no_state
+from tallystick.schemas.upcasters import BEFORE_SCHEMAS, UpcasterChain
+from tallystick.schemas.version_cache import has_no_state, newer
 
 T = TypeVar("T")
 
@@ -94,7 +96,7 @@ class StoredEntries:
         """How the names of the branches begin that this outbox creates."""
         return f"offline-{self.id.hex()[:8]}-"
 
-    async def migrate(self, line: LogClient, timeout_s: float | None) -> None:
+    async def migrate(self, log: LogClient, timeout_s: float | None) -> None:
         """Migrate the entries to the schema version of this program, which may have been updated while they waited.
 
         Raises:
@@ -102,11 +104,11 @@ class StoredEntries:
             Invalid: an upcaster is missing.
             Unavailable, Undecided: an older client wrote the file without the version, and no node returns it.
         """
-        chain = line.chain
+        chain = log.chain
         if chain is None or self._is_migrated:
             return
         if self.round.lacks_version:
-            version = await line.version_at(self.round.seq, timeout_s)
+            version = await log.version_at(self.round.seq, timeout_s)
             if version is not None:
                 await run_uncancelled(self._replace(*with_version(self.round.base, list(self.round.entries), version)))
         if not self.round.lacks_version:  # else retention removed it, and a rebase refuses the entries
@@ -221,3 +223,74 @@ class StoredEntries:
         held.remove(gone)
         self._kept |= {entry.number: entry for entry in held.entries if entry.number < gone[-1]}
         self.round = Round(base, (entry for entry in held.entries if entry.number > gone[-1]))
+
+
+def with_version(base: Base, entries: Iterable[Entry], version: int) -> tuple[Base, list[Entry]]:
+    """Return the base and the changed entries with their schema version, which was unknown."""
+    if not base.is_unwritten:
+        return replace(base, version=version), []
+    return base, [replace(entry, mutations=tuple(_versioned(entry.mutations, version))) for entry in entries]
+
+
+def _versioned(mutations: Iterable[Mutation], version: int) -> Iterator[Mutation]:
+    for mutation in mutations:
+        is_named = mutation.schema_version or not mutation.operations
+        yield mutation if is_named else replace(mutation, schema_version=version)
+
+
+def migrate_entries(base: Base, entries: Iterable[Entry], chain: UpcasterChain) -> tuple[Base, list[Entry]] | None:
+    """Return the base and the changed entries in the program's schema version; None if they have it.
+
+    The base and each entry have the schema version of the program that made them. An entry is applied in that version,
+    and its effect is expressed in the new one. Ids and the number of mutations stay, since attempts with unknown
+    outcome are found by them.
+
+    Entries that do not fit the state, since they depend on a refused one, are left as they are.
+
+    Raises:
+        Conflict: `STATE_VERSION`, a newer program wrote the file.
+        Invalid: an upcaster is missing.
+    """
+    held = [entry for entry in entries if entry.fate is not Fate.REFUSED]
+    versions = {mutation.schema_version for entry in held for mutation in entry.mutations if mutation.operations}
+    versions = {version or base.version or BEFORE_SCHEMAS for version in versions}
+    if not base.is_unwritten:
+        versions.add(base.version or BEFORE_SCHEMAS)
+    if max(versions, default=0) > chain.version:
+        raise newer(chain, max(versions))
+    if versions <= {chain.version}:
+        return None
+    walk = _EntryMigrator(base, chain)
+    migrated = Base(base.seq, encode(walk.migrated), None if base.is_unwritten else chain.version)
+    return migrated, [replace(entry, mutations=tuple(map(walk.migrate, entry.mutations))) for entry in held]
+
+
+class _EntryMigrator:
+    """The state after each mutation, in its own version and in that of the program (`migrated`)."""
+
+    def __init__(self, base: Base, chain: UpcasterChain) -> None:
+        self._chain = chain
+        self._state: JSON = decode(base.state_json)
+        self._version = base.version or BEFORE_SCHEMAS
+        self.migrated = self._state if base.is_unwritten else chain.bring(self._state, self._version)
+
+    def migrate(self, mutation: Mutation) -> Mutation:
+        """Return the mutation in the program's version."""
+        if not mutation.operations:
+            return mutation
+        chain = self._chain
+        if mutation.schema_version > self._version:
+            if self._state != {} or self._version:
+                self._state = chain.bring(self._state, self._version, mutation.schema_version)
+            self._version = mutation.schema_version
+        try:
+            self._state = apply(self._state, (mutation,))
+        except Refused:
+            return mutation
+        before, self.migrated = self.migrated, chain.bring(self._state, self._version)
+        if chain.is_unchanged(self._version):
+            return replace(mutation, schema_version=chain.version)
+        made = operations(before, diff(before, self.migrated)) or [noop_operation(before)]
+        if len(made) > MUTATION_OPERATIONS:
+            made = [ops.replace(self.migrated)]
+        return replace(mutation, operations=tuple(made), schema_version=chain.version)

@@ -1,1 +1,1 @@
-"""Payloads: large values, split into chunks that are stored once in each namespace."""
+"""Payloads, `client.payloads`: large values, split into chunks that are stored once in each namespace."""

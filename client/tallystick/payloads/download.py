@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 from tallystick._model.log import Consistency
+from tallystick._os.system import OPEN_OR_CREATE, sync_file, sync_folder
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
 
 STALL_S: Final = 10.0
 """How long a stream may send nothing."""
+
+_ID_CHARS: Final = 16
 
 
 async def chunks(
@@ -99,3 +104,58 @@ async def _part(call: Call, address: str) -> bytes:
     if not isinstance(part, payload_pb2.GetPayloadResponse):
         raise AttemptError(Failure(Unavailable(f"{address} ended the stream before the payload was complete")))
     return part.data
+
+
+def partial_path(path: Path, payload_id: bytes) -> Path:
+    """Return the path of the file until it is complete."""
+    return path.with_name(f"{path.name}.{payload_id.hex()[:_ID_CHARS]}.part")
+
+
+class PartialFile:
+    """Writes a download to a file, so that it can be continued after an interruption. All methods block.
+
+    Until it is complete, the data are beside the target file, under a name with the payload's id. Existing data are
+    used as far as their chunks match the manifest.
+    """
+
+    def __init__(self, path: Path, payload_id: bytes) -> None:
+        self._path = path
+        self._part = partial_path(path, payload_id)
+        self._file: BinaryIO | None = None
+
+    def open(self, manifest: Sequence[Chunk]) -> int:
+        """Open the file, and return the number of complete chunks in it. Writing continues after them."""
+        descriptor = os.open(self._part, OPEN_OR_CREATE, 0o666)
+        file = self._file = os.fdopen(descriptor, "r+b")
+        begin = 0
+        for count, chunk in enumerate(manifest):
+            if hashlib.sha256(file.read(chunk.size_bytes)).digest() != chunk.hash:
+                file.seek(begin)
+                return count
+            begin += chunk.size_bytes
+        return len(manifest)
+
+    def write(self, data: bytes) -> None:
+        """Write the next chunk."""
+        self._open_file().write(data)
+
+    def finish(self, size_bytes: int) -> None:
+        """Sync the complete file, and rename it to its final path, so that the target is never incomplete."""
+        file = self._open_file()
+        file.flush()
+        file.truncate(size_bytes)
+        sync_file(file.fileno())
+        self.close()
+        self._part.replace(self._path)
+        sync_folder(self._path.parent)
+
+    def close(self) -> None:
+        """Close the file, and keep it for a later attempt."""
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+    def _open_file(self) -> BinaryIO:
+        if self._file is None:
+            raise RuntimeError("the payload is not open")
+        return self._file

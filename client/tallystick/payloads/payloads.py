@@ -16,11 +16,10 @@ from tallystick._model.json import JSON, PayloadRef
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
 from tallystick.errors import Conflict, Reason
-from tallystick.payloads import download, sources
+from tallystick.payloads import download
+from tallystick.payloads.download import PartialFile
 from tallystick.payloads.manifest import Chunk, unpack
-from tallystick.payloads.partial_file import PartialFile
-from tallystick.payloads.sources import Source
-from tallystick.payloads.upload import Upload
+from tallystick.payloads.upload import Source, Upload, can_be_read_again, known_size_bytes, read_pieces
 from tallystick.payloads.values import OnPayloadProgress, PayloadInfo, Progress, info_of
 from tallystick.v1 import payload_pb2
 
@@ -64,7 +63,7 @@ class Payloads:
         try:
             return (await self._upload_payload(source, progress, timeout_s)).ref
         except Conflict as error:
-            if error.reason is not Reason.CHUNK_MISSING or not sources.is_whole(source):
+            if error.reason is not Reason.CHUNK_MISSING or not can_be_read_again(source):
                 raise
             return (
                 await self._upload_payload(source, progress, timeout_s)
@@ -153,11 +152,11 @@ class Payloads:
     async def _upload_payload(
         self, source: Source, progress: OnPayloadProgress | None, timeout_s: float | None
     ) -> PayloadInfo:
-        reporter = Progress(progress, await asyncio.to_thread(sources.size_bytes, source))
+        reporter = Progress(progress, await asyncio.to_thread(known_size_bytes, source))
         upload = Upload(
             self._calls, namespace=self._namespace, actor=self._actor, progress=reporter, timeout_s=timeout_s
         )
-        async with aclosing(sources.pieces(source)) as pieces:
+        async with aclosing(read_pieces(source)) as pieces:
             return await upload.run(pieces)
 
     async def _chunks(

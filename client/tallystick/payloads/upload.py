@@ -9,13 +9,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
-from typing import Final
+import os
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final, TypeAlias
 
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
 from tallystick.errors import QuotaExceeded, Reason
-from tallystick.payloads.chunking import Chunker
+from tallystick.payloads.chunking import BLOCK_BYTES, Chunker
 from tallystick.payloads.manifest import PAYLOAD_BYTES, PAYLOAD_CHUNKS, Chunk, chunk_of, pack
 from tallystick.payloads.values import PayloadInfo, Progress, info_of
 from tallystick.v1 import payload_pb2
@@ -26,6 +29,12 @@ BATCHES_AT_ONCE: Final = 4
 _REQUEST_BYTES: Final = 512 * 1024
 """Below the limit of the nodes, since concurrent requests share a connection, and each must finish within 3 s."""
 _REQUEST_CHUNKS: Final = 64
+
+Source: TypeAlias = "bytes | bytearray | memoryview | str | os.PathLike[str] | AsyncIterable[bytes] | Iterable[bytes]"
+"""Bytes, the path of a file, or an iterable of bytes."""
+
+
+_BYTES: Final = (bytes, bytearray, memoryview)
 
 
 class Upload:
@@ -67,8 +76,8 @@ class Upload:
             await asyncio.gather(*self._sending, return_exceptions=True)
         return await self._send_manifest()
 
-    async def _take(self, settled: Iterable[tuple[Chunk, bytes]]) -> None:
-        for chunk, data in settled:
+    async def _take(self, chunks: Iterable[tuple[Chunk, bytes]]) -> None:
+        for chunk, data in chunks:
             self._chunks.append(chunk)
             self._size_bytes += chunk.size_bytes
             if self._size_bytes > PAYLOAD_BYTES or len(self._chunks) > PAYLOAD_CHUNKS:
@@ -157,3 +166,45 @@ def _requests(chunks: Iterable[bytes]) -> Iterator[payload_pb2.PutChunksRequest]
         size_bytes += len(data)
     if request.chunks:
         yield request
+
+
+def can_be_read_again(source: Source) -> bool:
+    """Return whether the source can be read again, which an iterator cannot."""
+    return isinstance(source, (*_BYTES, str, os.PathLike))
+
+
+def known_size_bytes(source: Source) -> int | None:
+    """Return the size if it is known before reading, else None."""
+    if isinstance(source, _BYTES):
+        return memoryview(source).nbytes
+    if isinstance(source, str | os.PathLike):
+        return Path(source).stat().st_size
+    return None
+
+
+async def read_pieces(source: Source) -> AsyncGenerator[bytes, None]:
+    """Yield the bytes in order. Files and blocking iterators are read on another thread.
+
+    Raises:
+        OSError: the file cannot be read.
+        Exception: any exception of the iterable.
+    """
+    if isinstance(source, _BYTES):
+        view = memoryview(source).cast("B")
+        for begin in range(0, len(view), BLOCK_BYTES):
+            yield bytes(view[begin : begin + BLOCK_BYTES])
+    elif isinstance(source, str | os.PathLike):
+        with closing(await asyncio.to_thread(Path(source).open, "rb", 0)) as file:
+            while piece := await asyncio.to_thread(file.read, BLOCK_BYTES):
+                yield piece
+    elif isinstance(source, AsyncIterable):
+        async for piece in source:
+            yield piece
+    else:
+        iterator = iter(source)
+        while (piece := await asyncio.to_thread(_next, iterator)) is not None:
+            yield piece
+
+
+def _next(iterator: Iterator[bytes]) -> bytes | None:
+    return next(iterator, None)

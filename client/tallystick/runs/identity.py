@@ -6,7 +6,7 @@
     once::NAME:VALUE                             a call that happens once for the agent's life
 
 - IDENTITY stands for the run's function and arguments, CALL for the step's function, arguments and outer step.
-- COUNT tells equal calls apart (`equal_calls.py`).
+- COUNT distinguishes equal calls (`equal_calls.py`).
 - NUMBER counts down, so that the newest run of a function and its arguments is the first in the order of names.
 """
 

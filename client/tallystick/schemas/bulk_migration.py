@@ -17,7 +17,13 @@ from tallystick._model.log import MAIN, Consistency
 from tallystick._rpc.calls import Calls
 from tallystick.branches import Branches
 from tallystick.errors import NotFound, Refused, TallystickError
-from tallystick.schemas.migration_results import FAILURES, Brought, MigrationFailure, MigrationReport, OnProgress
+from tallystick.schemas.migration_results import (
+    FAILURES,
+    MigrationFailure,
+    MigrationReport,
+    MigrationResult,
+    OnProgress,
+)
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.schemas.upcasters import UpcasterChain
 from tallystick.v1 import common_pb2, state_pb2
@@ -49,8 +55,8 @@ class _Count:
     failed: int = 0
     failures: list[MigrationFailure] = field(default_factory=list)
 
-    def add(self, ref: common_pb2.AgentRef, outcome: Brought | Exception) -> None:
-        if isinstance(outcome, Brought):
+    def add(self, ref: common_pb2.AgentRef, outcome: MigrationResult | Exception) -> None:
+        if isinstance(outcome, MigrationResult):
             self.migrated += outcome.is_appended
             self.skipped += not outcome.is_appended
             return
@@ -92,7 +98,7 @@ class BulkMigration:
         self._progress = progress
         self._timeout_s = timeout_s
         self._count = _Count()
-        self._turn = asyncio.Lock()
+        self._listing = asyncio.Lock()
 
     async def run(self, concurrency: int) -> MigrationReport:
         """Migrate all logs, `concurrency` of them at the same time.
@@ -111,11 +117,11 @@ class BulkMigration:
 
     async def _work(self, logs: AsyncGenerator[_Log, None]) -> None:
         while True:
-            async with self._turn:  # one task fetches a page while the others wait for it
+            async with self._listing:  # one task fetches a page while the others wait for it
                 found = await anext(logs, None)
             if found is None:
                 return
-            outcome = await self._brought(found)
+            outcome = await self._migrate(found)
             if outcome is None:
                 continue
             self._count.add(found.ref, outcome)
@@ -124,10 +130,10 @@ class BulkMigration:
                 if inspect.isawaitable(returned):
                     await returned
 
-    async def _brought(self, log: _Log) -> Brought | Exception | None:
+    async def _migrate(self, log: _Log) -> MigrationResult | Exception | None:
         """Migrate one log and return the result or error; None if the log was deleted."""
         if log.version >= self._to_version:
-            return Brought(log.version, log.version, 0, 0)
+            return MigrationResult(log.version, log.version, 0, 0)
         migrator = StateMigrator(self._calls, log.ref, actor=self._actor, epoch=0)
         try:
             return await migrator.bring(self._chain, self._to_version, self._timeout_s)

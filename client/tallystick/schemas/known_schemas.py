@@ -16,8 +16,8 @@ from tallystick.schemas.upcasters import Upcaster, UpcasterChain
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """The version of a schema that a program supports: `Known("state of planner-", 1)`.
+class SupportedSchema:
+    """The version of a schema that a program supports: `SupportedSchema("state of planner-", 1)`.
 
     Not needed with upcasters, unless the newest version has none.
 
@@ -34,10 +34,10 @@ class Known:
             raise Invalid("versions start at 1", metadata={"field": "version"})
 
 
-SupportedSchema = Known
-"""The same as `Known`."""
+Known = SupportedSchema
+"""The same as `SupportedSchema`."""
 
-SchemaKnowledge: TypeAlias = "Known | Upcaster"
+SchemaKnowledge: TypeAlias = "SupportedSchema | Upcaster"
 
 
 class KnownSchemas:

@@ -11,7 +11,7 @@ FAILURES: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Brought:
+class MigrationResult:
     """The result of migrating one log.
 
     Attributes:
@@ -31,8 +31,8 @@ class Brought:
         return self.seq != self.before_seq
 
 
-MigrationResult = Brought
-"""The same as `Brought`."""
+Brought = MigrationResult
+"""The same as `MigrationResult`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from tallystick._rpc.calls import Calls
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.history.diff import digest, same
 from tallystick.history.diff_operations import noop_operation
-from tallystick.schemas.migration_results import Brought
+from tallystick.schemas.migration_results import MigrationResult
 from tallystick.schemas.upcasters import BEFORE_SCHEMAS, UpcasterChain
 from tallystick.schemas.version_cache import LogName, has_no_state, newer
 from tallystick.v1 import common_pb2, schema_pb2, state_pb2
@@ -77,7 +77,7 @@ class StateMigrator:
 
     async def bring(
         self, chain: UpcasterChain, to_version: int, timeout_s: float | None, *, only_at: int | None = None
-    ) -> Brought | None:
+    ) -> MigrationResult | None:
         """Migrate the state to a version, unless it has that version, a newer one, or is empty.
 
         Returns None if the agent does not exist.
@@ -98,7 +98,7 @@ class StateMigrator:
                 return None
             is_elsewhere = only_at is not None and head.seq != only_at
             if head.state_version >= to_version or is_elsewhere or has_no_state(head):
-                return Brought(head.state_version, head.state_version, head.seq, head.seq)
+                return MigrationResult(head.state_version, head.state_version, head.seq, head.seq)
             try:
                 seq = await self._append(chain, head, to_version, timeout_s)
             except (Conflict, Invalid) as error:
@@ -107,8 +107,8 @@ class StateMigrator:
                 continue
             if to_version == chain.version:
                 self._calls.versions.mark_current(self._log, to_version)
-                self._calls.versions.saw_brought(self._log, seq)
-            return Brought(head.state_version, to_version, head.seq, seq)
+                self._calls.versions.saw_migration(self._log, seq)
+            return MigrationResult(head.state_version, to_version, head.seq, seq)
         raise Conflict(f"other clients wrote to the log during each of {ATTEMPTS} attempts; retry, or use a lease")
 
     async def upcast(self, chain: UpcasterChain, state_json: bytes, seq: int, timeout_s: float | None) -> bytes:

@@ -38,7 +38,7 @@ class SchemaVersionCache:
         self.known = known
         self._current: dict[LogName, int] = {}
         self._given: dict[LogName, int] = {}
-        self._brought: dict[LogName, int] = {}
+        self._migrated_at: dict[LogName, int] = {}
         self._models: dict[LogName, tuple[type[Model], ...]] = {}
         self._registered: set[Subject] = set()
         self._registrations: dict[Subject, tuple[int, Sequence[int]]] = {}
@@ -55,16 +55,16 @@ class SchemaVersionCache:
         """Discard a log's version after a refused write, since the agent may have been deleted and created again."""
         self._current.pop(log, None)
 
-    def saw_brought(self, log: LogName, seq: int) -> None:
+    def saw_migration(self, log: LogName, seq: int) -> None:
         """Record that the mutation at this seq migrated the state."""
-        _remember(self._brought, log, seq)
+        _remember(self._migrated_at, log, seq)
 
     def expected(self, log: LogName, seq: int | None) -> int | None:
         """Return the `expected_seq` for a write, moved past a migration if the program has read the upcasted state."""
         # A program that read the stored state expects the old format: its write is refused.
-        brought = self._brought.get(log)
+        migrated_at = self._migrated_at.get(log)
         was_given = seq is not None and self._given.get(log) == seq
-        return brought if was_given and brought == (seq or 0) + 1 else seq
+        return migrated_at if was_given and migrated_at == (seq or 0) + 1 else seq
 
     def saw_model(self, log: LogName, model: type[Model]) -> None:
         """Record that the program read the state as this model."""
@@ -95,7 +95,7 @@ class SchemaVersionCache:
 
     def forget(self, agent: str) -> None:
         """Remove a deleted agent."""
-        for seen in (self._current, self._given, self._brought):
+        for seen in (self._current, self._given, self._migrated_at):
             for log in [log for log in seen if log[0] == agent]:
                 del seen[log]
 

@@ -9,9 +9,7 @@ from tallystick._model.secret import Secret
 from tallystick.secrets.aws import AWSSecrets
 from tallystick.secrets.client_secrets import Secrets
 from tallystick.secrets.sources import Env, SecretSource
-from tallystick.secrets.subject_folder import FolderKeys
-from tallystick.secrets.subject_keys import SubjectKeys
-from tallystick.secrets.subject_vault import VaultKeys
+from tallystick.secrets.subject_keys import FolderKeys, SubjectKeys, VaultKeys
 from tallystick.secrets.vault import Vault
 
 __all__ = ["AWSSecrets", "Env", "FolderKeys", "Secret", "SecretSource", "Secrets", "SubjectKeys", "Vault", "VaultKeys"]

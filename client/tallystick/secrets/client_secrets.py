@@ -10,9 +10,9 @@ from tallystick._model.secret import Secret
 from tallystick.errors import Invalid
 from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
+from tallystick.secrets.references import Substitution
 from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
-from tallystick.secrets.substitution import Substitution
 
 if TYPE_CHECKING:
     from tallystick._rpc.calls import Calls

@@ -19,9 +19,8 @@ from tallystick._model.log import Mutation, Operation, OperationKind
 from tallystick._model.secret import SECRET
 from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
-from tallystick.secrets.references import MARK_START, REDACTED, REDACTED_START, REFERENCE
+from tallystick.secrets.references import MARK_START, REDACTED, REDACTED_START, REFERENCE, Substitution, with_texts
 from tallystick.secrets.sources import SecretSource
-from tallystick.secrets.substitution import Substitution, with_texts
 
 _JSON_FIELDS: Final = frozenset({"metadata", "pending_calls", "note"})
 _SIGNS: Final = (SECRET.encode(), MARK_START.encode(), START_UTF8)

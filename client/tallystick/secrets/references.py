@@ -1,4 +1,4 @@
-"""The stored forms of references.
+"""The stored forms of references, and how secrets are put in their places.
 
     {"$secret": "env:KEY"}       in place of a string
     {{secret:env:KEY}}           within a string, a key or bytes
@@ -13,10 +13,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote
 
-from tallystick._model.secret import SECRET
+from tallystick._model.json import MAX_DEPTH
+from tallystick._model.secret import SECRET, Secret
+from tallystick.errors import Invalid, Reason
+from tallystick.secrets.limits import RESOLVED_CHARS
 
 REDACTED: Final = "$redacted"
 MARK_START: Final = "{{secret"
@@ -56,3 +59,75 @@ def text_in(data: bytes) -> str | None:
         return data.decode()
     except UnicodeDecodeError:
         return None
+
+
+class Substitution:
+    """One pass over a value. Without secrets it only lists the references.
+
+    Args:
+        reveal: put in plain values, also in keys and bytes. Otherwise `Secret` objects, which neither can hold.
+    """
+
+    def __init__(self, secrets: Mapping[str, Secret] | None = None, *, reveal: bool) -> None:
+        self.references: dict[str, None] = {}
+        self._secrets = secrets
+        self._reveal = reveal
+        self._chars = 0
+
+    def value(self, value: Any, depth: int = 0) -> Any:
+        """Return a copy of the value with the secrets."""
+        if isinstance(value, Secret):  # it may have been rotated
+            value = value.to_json()
+        if isinstance(value, str):
+            if self._reveal or not MARK.search(value):
+                return self._text(value)
+            return Secret(value, self._text(value), is_text=True)
+        if isinstance(value, bytes) and self._reveal:
+            return self._bytes(value)
+        if not isinstance(value, dict | list | tuple):
+            return value
+        if depth >= MAX_DEPTH:
+            raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
+        if not isinstance(value, dict):
+            return [self.value(item, depth + 1) for item in value]
+        if (reference := reference_in(value)) is not None:
+            secret = self._secret(reference)
+            return secret.reveal() if self._reveal else secret
+        return {self._text(key) if self._reveal else key: self.value(item, depth + 1) for key, item in value.items()}
+
+    def _secret(self, reference: str) -> Secret:
+        self.references[reference] = None
+        return Secret(reference, "") if self._secrets is None else self._secrets[reference]
+
+    def _text(self, text: str) -> str:
+        return MARK.sub(self._spelled, text)
+
+    def _bytes(self, data: bytes) -> bytes:
+        if (text := text_in(data)) is not None:
+            return self._text(text).encode()
+
+        def same_length(match: re.Match[str]) -> str:
+            value = self._spelled(match).encode().decode("latin-1")
+            return value if len(value) == len(match.group()) else match.group()
+
+        return MARK.sub(same_length, data.decode("latin-1")).encode("latin-1")
+
+    def _spelled(self, match: re.Match[str]) -> str:
+        secret = self._secret(match[1])
+        self._chars += len(secret.reveal())
+        if self._chars > RESOLVED_CHARS:
+            raise Invalid(f"the secrets in the value exceed {RESOLVED_CHARS} characters", reason=Reason.TOO_LARGE)
+        return ESCAPES[match[2] or ""](secret.reveal())
+
+
+def with_texts(value: Any, text: Callable[[str], str], key: Callable[[str], str]) -> Any:
+    """Return a copy of a JSON value whose strings, bytes and keys were changed by these functions."""
+    if isinstance(value, str):
+        return text(value)
+    if isinstance(value, bytes):
+        return text(value.decode("latin-1")).encode("latin-1")
+    if isinstance(value, list):
+        return [with_texts(item, text, key) for item in value]
+    if isinstance(value, dict):
+        return {key(text(name)): with_texts(item, text, key) for name, item in value.items()}
+    return value

@@ -1,11 +1,11 @@
-"""The base class of the sources of secrets, and the environment as a source."""
+"""The base class of the sources of secrets, the environment as a source, and the lists of what a source may read."""
 
 from __future__ import annotations
 
 import abc
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from typing import ClassVar, Final
@@ -15,6 +15,10 @@ from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PATTERN: Final = re.compile(r"[A-Za-z0-9_*]+")
 _OWN: Final = "TALLYSTICK_"
+
+_PATH_PART: Final = r"(?!\.++(?:[/#]|\Z))[A-Za-z0-9_+=.@!-]++"
+_PATH: Final = re.compile(rf"/?{_PATH_PART}(?>(?:/{_PATH_PART})*)(?:#[A-Za-z0-9_+=.@:/-]++)?")
+"""No part is empty or only dots, and the path has no `%`, `?`, `\\` or `:`. Names that AWS manages have a `!`."""
 
 
 class SecretSource(abc.ABC):
@@ -108,3 +112,32 @@ def service_errors() -> Iterator[None]:
         if error.code in ("ResourceNotFoundException", "InvalidRequestException"):  # the second: it is being deleted
             raise NotFound(str(error), reason=Reason.SECRET_NOT_FOUND) from None
         raise Denied(str(error), reason=Reason.SECRET_NOT_ALLOWED) from None
+
+
+class AllowList:
+    """What a source may read: paths, each with all below it, and single fields (`path#field`).
+
+    A model may have written the reference, so a path has only one spelling.
+
+    Raises:
+        Invalid: it is empty, or an entry is not a path.
+    """
+
+    def __init__(self, entries: Iterable[str], *, example: str) -> None:
+        given = [entries] if isinstance(entries, str) else list(entries)
+        self._entries = [each.removesuffix("/") for each in given if isinstance(each, str)]
+        if not given or len(self._entries) < len(given) or not all(map(_PATH.fullmatch, self._entries)):
+            raise Invalid(
+                f"allow is a list of paths such as [{example!r}], without `*`, `..` or `:`; each allows all below it",
+                metadata={"field": "allow"},
+            )
+
+    def __repr__(self) -> str:
+        return repr(self._entries)
+
+    def has(self, name: str) -> bool:
+        """Return whether `path` or `path#field` may be read."""
+        path = name.partition("#")[0]
+        return _PATH.fullmatch(name) is not None and any(
+            each in (name, path) or path.startswith(f"{each}/") for each in self._entries
+        )

@@ -1,4 +1,4 @@
-"""The keys of subjects, kept outside Tallystick in records that are created once and never changed.
+"""The keys of subjects, kept in a folder or in Vault, in records that are created once and never changed.
 
     subjects/<hash of the name>   {"format": 1, "id", "key"}
     ids/<id>                      {"subject": <hash of the name>}, written before the key
@@ -13,18 +13,31 @@ from __future__ import annotations
 import abc
 import contextlib
 import hashlib
+import json
 import math
 import os
 import re
 import threading
 import time
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from http import HTTPStatus
+from pathlib import Path
 from typing import Final, TypeAlias
 
-from tallystick.errors import Denied, Invalid, NotFound, Reason, Unavailable
+from tallystick._encryption.key_services import (
+    VAULT_PATH,
+    ServiceDownError,
+    ServiceRefusedError,
+    VaultAnswer,
+    VaultService,
+)
+from tallystick._os.private_files import make_private_folder, open_private
+from tallystick._os.system import sync_file, sync_folder
+from tallystick._rpc.token import TokenLike
+from tallystick.errors import Denied, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.secrets.limits import SUBJECT_CACHE_S, SUBJECT_CHARS, SUBJECT_KEYS
 
 Record: TypeAlias = Mapping[str, object]
@@ -34,6 +47,8 @@ _HEX_256: Final = re.compile(r"[0-9a-f]{64}")
 _FORMAT: Final = 1
 _CREATIONS: Final = 4
 """Attempts to create a key, while others create and erase it."""
+
+_RECORD_BYTES: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,3 +197,178 @@ def _text(record: Record | None, name: str, form: re.Pattern[str]) -> str:
     """Return a field of a record; empty if it is missing or has another form."""
     value = record.get(name) if record else None
     return value if isinstance(value, str) and form.fullmatch(value) else ""
+
+
+class FolderKeys(SubjectKeys):
+    """A key for each subject, in a folder that only this user may read. Several programs may use it at once.
+
+    The first `seal` creates the folder. Keep it out of the store's folder and its backups: a copy of a key undoes its
+    erasure. A record `kind/name` is the file `kind/<two characters of the name>/name`.
+
+    Example:
+        client = tallystick.connect("./agents", secrets=[FolderKeys("/srv/subject-keys")])
+
+    Args:
+        folder: on a file system with hard links.
+        cache_s: longest time until an erasure by another program takes effect in this one.
+    """
+
+    def __init__(self, folder: str | Path, *, cache_s: float = SUBJECT_CACHE_S) -> None:
+        super().__init__(cache_s)
+        self._folder = Path(folder).expanduser().absolute()
+
+    def __repr__(self) -> str:
+        return f"FolderKeys({str(self._folder)!r})"
+
+    def _read(self, name: str, timeout_s: float) -> Record | None:  # noqa: ARG002 - the signature of all stores
+        with self._failures():
+            record = _load(self._path(name))
+            if record is None and not (self._folder / "ids").is_dir():
+                raise self._unusable("is not a folder with keys of subjects: check the path, and that it is mounted")
+            return record
+
+    def _read_for_writing(self, name: str, timeout_s: float) -> Record | None:  # noqa: ARG002
+        path = self._path(name)
+        with self._failures():
+            if (record := _load(path)) is not None:
+                # Its creator may not have synced it yet, or was killed before that.
+                for folder in path.parents[:3]:
+                    sync_folder(folder)
+            return record
+
+    def _create(self, name: str, record: Record, timeout_s: float) -> None:  # noqa: ARG002
+        path = self._path(name)
+        draft = path.with_name(f"{path.name}.{os.urandom(8).hex()}.new")
+        with self._failures():
+            make_private_folder(path.parent)
+            try:
+                with open_private(draft, "wb") as file:
+                    file.write(json.dumps(record).encode())
+                    file.flush()
+                    sync_file(file.fileno())
+                # Unlike a rename, a link replaces no file. An erasure may have removed the draft.
+                with contextlib.suppress(FileExistsError, FileNotFoundError):
+                    os.link(draft, path)
+            finally:
+                draft.unlink(missing_ok=True)
+            sync_folder(path.parent)
+
+    def _delete(self, name: str, timeout_s: float) -> None:  # noqa: ARG002
+        path = self._path(name)
+        with self._failures(), contextlib.suppress(FileNotFoundError):
+            # A program that was killed may have left a draft with the same key.
+            drafts = [each for each in path.parent.iterdir() if each.name.startswith(f"{path.name}.")]
+            for file in (*drafts, path):
+                file.unlink(missing_ok=True)
+            sync_folder(path.parent)
+
+    def _path(self, name: str) -> Path:
+        kind, _, rest = name.partition("/")
+        return self._folder / kind / rest[:2] / rest
+
+    @contextlib.contextmanager
+    def _failures(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise self._unusable(f"cannot be used: {error.strerror}") from None
+
+
+def _load(path: Path) -> Record | None:
+    try:
+        with path.open("rb") as file:
+            record = json.loads(file.read(_RECORD_BYTES))
+    except FileNotFoundError:
+        return None
+    except (ValueError, RecursionError):
+        return {}
+    return record if isinstance(record, dict) else {}
+
+
+class VaultKeys(SubjectKeys):
+    """A key for each subject, in a KV engine of version 2 of Vault or OpenBao. It needs the extra `vault`.
+
+    Each record is a secret with one version.
+
+    On `MOUNT/data/PATH/*`, reading needs `read`, and writing also `create`. Erasing needs both, and `delete` on
+    `MOUNT/metadata/PATH/*`.
+
+    Example:
+        client = tallystick.connect("./agents", secrets=[VaultKeys("https://vault.example.com:8200", mount="kv")])
+
+    Args:
+        url: default: `VAULT_ADDR`.
+        mount: path of the engine. It must not delete versions after a time.
+        path: prefix of the records within the engine.
+        token: its text, its file, or a function. Default: `VAULT_TOKEN`, or the file that `VAULT_TOKEN_FILE` names.
+        ca: PEM file of the server's CA. Default: `VAULT_CACERT`.
+        namespace: default: `VAULT_NAMESPACE`.
+        cache_s: longest time until an erasure by another program takes effect in this one.
+
+    Raises:
+        Invalid: the address or the token is missing, a path has another form, or hvac is not installed.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        mount: str,
+        path: str = "tallystick",
+        token: TokenLike | None = None,
+        ca: str | Path | None = None,
+        namespace: str | None = None,
+        cache_s: float = SUBJECT_CACHE_S,
+    ) -> None:
+        super().__init__(cache_s)
+        self._mount, self._path = mount.strip("/"), path.strip("/")
+        if not (VAULT_PATH.fullmatch(self._mount) and VAULT_PATH.fullmatch(self._path)):
+            raise Invalid('mount and path must be paths in Vault, such as "kv"', metadata={"field": "mount"})
+        self._service = VaultService(url, token=token, ca=ca, namespace=namespace)
+
+    def __repr__(self) -> str:
+        return f"VaultKeys({self._service.url!r}, mount={self._mount!r}, path={self._path!r})"
+
+    def _read(self, name: str, timeout_s: float) -> Record | None:
+        answer = self._request("GET", "data", name, timeout_s)
+        if answer.status == HTTPStatus.NOT_FOUND and not answer.errors and not answer.data:
+            return None
+        if "metadata" not in answer.data:
+            raise self._another_engine()
+        record = answer.data.get("data")
+        if record and answer.data["metadata"].get("deletion_time"):
+            return {**record, "expires": True}
+        return record if isinstance(record, dict) else {}  # after `vault kv delete` it can still be restored
+
+    def _read_for_writing(self, name: str, timeout_s: float) -> Record | None:
+        record = self._read(name, timeout_s)
+        if record and record.get("expires"):
+            raise self._unusable("would delete the key after a time: use an engine without delete_version_after")
+        return record
+
+    def _create(self, name: str, record: Record, timeout_s: float) -> None:
+        try:
+            answer = self._request("POST", "data", name, timeout_s, {"options": {"cas": 0}, "data": record})
+        except Denied:
+            if self._read(name, timeout_s) is None:
+                raise
+            return  # it exists, so Vault asked for the right `update`
+        if "version" not in answer.data and "check-and-set" not in answer.errors:
+            raise self._another_engine()
+
+    def _delete(self, name: str, timeout_s: float) -> None:
+        if self._request("DELETE", "metadata", name, timeout_s).status != HTTPStatus.NO_CONTENT:
+            raise self._another_engine()
+
+    def _request(self, method: str, part: str, name: str, timeout_s: float, body: object = None) -> VaultAnswer:
+        failure: TallystickError
+        try:
+            return self._service.request(method, f"{self._mount}/{part}/{self._path}/{name}", timeout_s, body)
+        except ServiceDownError as error:
+            failure = Unavailable(str(error), reason=Reason.SUBJECT_KEYS_UNAVAILABLE)
+        except ServiceRefusedError as error:
+            failure = Denied(str(error), reason=Reason.SUBJECT_KEYS_REFUSED)
+        raise failure
+
+    def _another_engine(self) -> Unavailable:
+        return self._unusable("is not a KV engine of version 2 that is ready: check the mount and the namespace")

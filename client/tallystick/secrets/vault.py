@@ -7,9 +7,8 @@ from http import HTTPStatus
 from pathlib import Path
 
 from tallystick.errors import Invalid, NotFound, Reason
-from tallystick.secrets.allow_list import AllowList
 from tallystick.secrets.limits import CACHE_S
-from tallystick.secrets.sources import SecretSource, checked_cache_s, member, service_errors
+from tallystick.secrets.sources import AllowList, SecretSource, checked_cache_s, member, service_errors
 
 
 class Vault(SecretSource):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import pickle
+import sys
 import zlib
 from pathlib import Path
 
@@ -17,7 +18,7 @@ VALUES = pickle.loads(zlib.decompress(Path(__file__).with_name("values_of_0_1_0.
 @pytest.mark.parametrize("name", sorted(VALUES))
 def test_values_of_the_released_version_are_read(name: str) -> None:
     value = pickle.loads(VALUES[name])  # noqa: S301
-    assert type(value).__name__ == name.rpartition(".")[2]
+    assert getattr(sys.modules[type(value).__module__], name.rpartition(".")[2]) is type(value)  # It may be an alias.
     assert repr(pickle.loads(pickle.dumps(value))) == repr(value)  # noqa: S301
 
 

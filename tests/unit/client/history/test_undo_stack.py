@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tallystick import DecidedMutation, Mutation, Revision, ops
-from tallystick.history.undo_stack import Step, from_a_boundary, stacks, stacks_of_actor
+from tallystick.history.undo_stack import UndoChange, from_a_boundary, stacks, stacks_of_actor
 
 
 def log_of(*entries: tuple[int, int], first: int = 1, kinds: str = "") -> list[DecidedMutation]:
@@ -22,19 +22,19 @@ def log_of(*entries: tuple[int, int], first: int = 1, kinds: str = "") -> list[D
 
 def test_mutations_of_one_append_are_one_step() -> None:
     found = stacks(log_of((0, 0), (0, 0), (1, 0), (2, 0), (0, 0), (1, 0)))
-    assert found.undo == (Step(1, 1), Step(2, 4), Step(5, 6))
+    assert found.undo == (UndoChange(1, 1), UndoChange(2, 4), UndoChange(5, 6))
     undone = stacks(log_of((0, 0), (0, 0), (1, 0), (0, 2), (1, 2)))
-    assert (undone.undo, undone.redo) == ((Step(1, 1),), (Step(4, 5),))
+    assert (undone.undo, undone.redo) == ((UndoChange(1, 1),), (UndoChange(4, 5),))
 
 
 def test_events_of_an_append_do_not_part_it() -> None:
-    assert stacks(log_of((0, 0), (1, 0), (2, 0), kinds="ses")).undo == (Step(1, 3),)
-    assert stacks(log_of((0, 0), (0, 0), (1, 0), kinds="ses")).undo == (Step(1, 1), Step(3, 3))
+    assert stacks(log_of((0, 0), (1, 0), (2, 0), kinds="ses")).undo == (UndoChange(1, 3),)
+    assert stacks(log_of((0, 0), (0, 0), (1, 0), kinds="ses")).undo == (UndoChange(1, 1), UndoChange(3, 3))
 
 
 def test_a_log_of_older_nodes_has_one_step_for_each_mutation_but_for_reverts() -> None:
     found = stacks(log_of((0, 0), (0, 0), (0, 2), (0, 2)))
-    assert (found.undo, found.redo) == ((Step(1, 1),), (Step(3, 4),))
+    assert (found.undo, found.redo) == ((UndoChange(1, 1),), (UndoChange(3, 4),))
 
 
 @pytest.mark.parametrize(
@@ -73,4 +73,4 @@ def test_each_actor_has_changes_of_its_own() -> None:
 def test_an_undo_of_something_older_needs_more_of_the_log() -> None:
     log = [replace(each, actor="ann") for each in log_of((0, 3), (0, 0), first=9)]
     assert stacks_of_actor(log[:1], "ann").is_cut
-    assert stacks_of_actor(log, "ann").undo == (Step(10, 10),)
+    assert stacks_of_actor(log, "ann").undo == (UndoChange(10, 10),)

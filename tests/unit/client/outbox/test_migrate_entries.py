@@ -11,7 +11,7 @@ from tallystick._model.json import decode
 from tallystick.errors import Conflict
 from tallystick.outbox.apply_operations import apply
 from tallystick.outbox.entries import Base, Entry, Fate
-from tallystick.outbox.migrate_entries import migrate_entries
+from tallystick.outbox.stored_entries import migrate_entries
 from tallystick.schemas import Upcaster, upcaster
 from tallystick.schemas.upcasters import UpcasterChain
 

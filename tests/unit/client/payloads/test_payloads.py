@@ -24,8 +24,8 @@ from tallystick import (
     sync,
 )
 from tallystick.payloads import download, upload
+from tallystick.payloads.download import partial_path
 from tallystick.payloads.manifest import Chunk, chunk_of, id_of, pack, unpack
-from tallystick.payloads.partial_file import partial_path
 from tests.unit.client.fake_nodes import DEADLINE_S
 from tests.unit.client.payloads.fake_nodes import PayloadNode, payload_nodes
 

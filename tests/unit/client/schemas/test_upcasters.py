@@ -153,7 +153,7 @@ def test_a_snapshot_is_brought_up_and_remembered_as_given() -> None:
     log, old = ("planner-1", "main"), Snapshot(state={"was": []}, seq=3, revision=Revision(1, 1), state_version=1)
     given = versions.upcast(log, old)
     assert (given.state, given.state_version, given.given_version) == ({"was": [1]}, 1, 2)
-    versions.saw_brought(log, 4)
+    versions.saw_migration(log, 4)
     assert [versions.expected(log, seq) for seq in (2, 3, 4, None)] == [2, 4, 4, None]
     versions.mark_raw_read(log)
     assert versions.expected(log, 3) == 3

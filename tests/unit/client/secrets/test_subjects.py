@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import tallystick
 from tallystick.errors import Reason, TallystickError
-from tallystick.secrets import Env, FolderKeys, VaultKeys, subject_folder, subject_keys
+from tallystick.secrets import Env, FolderKeys, VaultKeys, subject_keys
 from tallystick.secrets.subject_keys import hash_of
 from tallystick.testing.ports import FreeAddresses
 from tallystick_node.cli import main
@@ -212,8 +212,8 @@ async def test_a_folder_shows_no_name_and_keeps_nothing_of_an_erased_subject(sec
 def test_a_key_is_synced_before_it_is_used_and_so_is_its_deletion(tmp_path, monkeypatch):
     steps, keys, name = [], FolderKeys(tmp_path), hash_of(ANNA)
     file = tmp_path / "subjects" / name[:2] / name
-    monkeypatch.setattr(subject_folder, "sync_file", lambda _: steps.append(("file", file.exists())))
-    monkeypatch.setattr(subject_folder, "sync_folder", lambda folder: steps.append((folder, file.exists())))
+    monkeypatch.setattr(subject_keys, "sync_file", lambda _: steps.append(("file", file.exists())))
+    monkeypatch.setattr(subject_keys, "sync_folder", lambda folder: steps.append((folder, file.exists())))
     keys.key_for_writing(name, 1)
     assert steps[2:4] == [("file", False), (file.parent, True)]
     steps.clear()
