@@ -84,8 +84,7 @@ from tallystick.contexts.node_records import (
 from tallystick.contexts.presence import Presence, Present
 from tallystick.contexts.rejected_edits import Refusal
 from tallystick.contexts.resolve_overlaps import Resolver
-from tallystick.contexts.snapshot_reader import At
-from tallystick.contexts.stored_context import StoredContext
+from tallystick.contexts.stored_context import At, StoredContext
 from tallystick.contexts.subscribers import ChangeOrLagged
 from tallystick.contexts.transaction import Transaction
 from tallystick.contexts.views.board import BoardView

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from tallystick import Mutation, TallystickError, ops
-from tallystick.contexts.edit_rows import Row
 from tallystick.contexts.sqlite_store import SqliteStore
+from tallystick.contexts.store import Row
 from tallystick.outbox.entries import Base
 from tallystick.outbox.storage import OutboxStorage
 from tests.power.__main__ import CANNOT

@@ -16,9 +16,9 @@ from tallystick._model.cursor import Cursor
 from tallystick.contexts.change_events import ChangeCollector
 from tallystick.contexts.changes import Author, Change
 from tallystick.contexts.edit_changes import SCRATCH
-from tallystick.contexts.edit_rows import Row, StoredReplica
 from tallystick.contexts.lib0 import covers, read_state_vector
 from tallystick.contexts.node_records import BlameLine
+from tallystick.contexts.store import Row, StoredReplica
 from tallystick.contexts.typed_document import Document, SharedType, convert_panics
 
 

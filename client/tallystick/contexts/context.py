@@ -16,28 +16,32 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.cancellation import cancel_and_wait
+from tallystick.agents.agent import Agent
 from tallystick.contexts.changes import Change
 from tallystick.contexts.changes_since import changes_between, changes_since
 from tallystick.contexts.delivery import Ack, Delivery
-from tallystick.contexts.edit_rows import StoredReplica
 from tallystick.contexts.node_records import BlameLine, Edit, Overlap, Version
-from tallystick.contexts.open_claims import open_claims
 from tallystick.contexts.presence import Presence, ReplicaPresence
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.rejected_edits import Refusal
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.resolve_overlaps import OverlapResolver, Resolver
-from tallystick.contexts.restore_keys import RestoreNotReceived, new_restore_key
 from tallystick.contexts.seed import as_json
-from tallystick.contexts.snapshot_reader import At, SnapshotReader, at_message
-from tallystick.contexts.store import Store
-from tallystick.contexts.stored_context import StoredContext
+from tallystick.contexts.store import Store, StoredReplica
+from tallystick.contexts.stored_context import (
+    At,
+    RestoreNotReceived,
+    SnapshotReader,
+    StoredContext,
+    at_message,
+    new_restore_key,
+)
 from tallystick.contexts.subscribers import ChangeOrLagged, Subscribers
 from tallystick.contexts.sync_link import DocumentSource, SyncLink
 from tallystick.contexts.transaction import Transaction
 from tallystick.contexts.typed_document import Document
 from tallystick.contexts.views.board import BoardView
-from tallystick.contexts.views.claims import Claims
+from tallystick.contexts.views.claims import Claims, claims_agent
 from tallystick.contexts.views.counter import CounterView
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
@@ -93,7 +97,7 @@ class Context:
             check_edit=self._audience.check_edit,
         )
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store)
-        self._delivery = Delivery(self.name, self._state, store, self._link.standing, self._link.seek_majority)
+        self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority)
         self._writer_ids = writers
         self._stored = StoredContext(calls, contexts, writers, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
@@ -121,7 +125,7 @@ class Context:
             self._presence.continue_after(self._link.supply.presence_clock)
             self._runner = asyncio.create_task(self._synchronize())
             await self._wait_opened(is_held=bool(kept.guid) and self._origin.after is None)
-            self._calls.observing.track_context(self.name, lambda: self._link.standing.cursor)
+            self._calls.observing.track_context(self.name, lambda: self._link.status.cursor)
         except BaseException:
             await self._end()
             raise
@@ -181,7 +185,7 @@ class Context:
     @property
     def is_online(self) -> bool:
         """Whether a node is connected and the replica has caught up with it."""
-        return self._link.standing.is_online
+        return self._link.status.is_online
 
     @property
     def unsent(self) -> int:
@@ -195,9 +199,9 @@ class Context:
         Raises:
             Unavailable: no node was reached yet.
         """
-        if self._link.standing.cursor is None:
+        if self._link.status.cursor is None:
             raise Unavailable("no connection to a node since the context was opened")
-        return self._link.standing.cursor
+        return self._link.status.cursor
 
     def unix_ms(self) -> int:
         """Return this machine's time in milliseconds since 1970."""
@@ -274,7 +278,7 @@ class Context:
             Refused: edits were refused since the last flush. The error's attribute `refusals` has a `Refusal` for each.
         """
         await self._delivery.flush(ack, self._timeout_s if timeout_s is None else timeout_s)
-        return self._link.standing.cursor
+        return self._link.status.cursor
 
     def on_refused(self, callback: Callable[[Refusal], None]) -> Callable[[], None]:
         """Call the function with each edit that is refused permanently. Return a function that unsubscribes it."""
@@ -438,12 +442,12 @@ class Context:
         limit_s = OFFLINE_AFTER_S if is_held else self._timeout_s
         try:
             async with asyncio.timeout(limit_s):
-                await self._state.until(lambda: self._link.standing.has_caught_up)
+                await self._state.until(lambda: self._link.status.has_caught_up)
         except TimeoutError:
             if not is_held:
                 raise Unavailable(
                     f"could not open the context {self.name!r} within {limit_s} s"
-                ) from self._link.standing.failure
+                ) from self._link.status.failure
 
     async def _synchronize(self) -> None:
         ended = await self._link.run()
@@ -472,8 +476,27 @@ class Context:
                 await self._store.close()
 
     def _make_claims(self, root: str) -> Claims:
-        return open_claims(self._calls, self._origin.ref.namespace, self._origin.actor, self.guid, root, self._holder)
+        return _open_claims(self._calls, self._origin.ref.namespace, self._origin.actor, self.guid, root, self._holder)
 
     def _watch(self) -> None:
         set_all_root_types(self.doc)
         self._state.replica.watch()
+
+
+def _open_claims(calls: Calls, namespace: str, actor: str, guid: bytes, root: str, holder: str) -> Claims:
+    """Return the claims of a board."""
+    log = Agent(
+        calls,
+        namespace=namespace,
+        name=claims_agent(guid, root),
+        actor=actor,
+        consistency=Consistency.LINEARIZABLE,
+    )
+    return Claims(
+        log,
+        calls.outside,
+        actor=actor,
+        holder=holder,
+        background=calls.background,
+        epoch_floor=calls.session.epoch_floor,
+    )

@@ -45,10 +45,10 @@ class Delivery:
         name: str,
         state: ReplicaState,
         store: Store,
-        standing: SyncStatus,
+        status: SyncStatus,
         seek_majority: Callable[[], Awaitable[bool]],
     ) -> None:
-        self._name, self._state, self._store, self._standing = name, state, store, standing
+        self._name, self._state, self._store, self._status = name, state, store, status
         self._seek_majority = seek_majority
 
     async def flush(self, ack: Ack, limit_s: float) -> None:
@@ -75,7 +75,7 @@ class Delivery:
                 f"{unsent} edits of {self._name!r} did not reach {ack!r} within {limit_s} s; they are "
                 f"kept and sent later{self._blocked_by()}",
                 metadata={"unsent": str(unsent)},
-            ) from self._standing.failure
+            ) from self._status.failure
         state.refusals.raise_first()
 
     async def finish(self, timeout_s: float, *, has_failed: bool) -> TallystickError | None:
@@ -85,7 +85,7 @@ class Delivery:
             has_failed: the context is closed because of an error, so waiting long would only delay it.
         """
         state, is_hurried = self._state, has_failed or self._store.is_durable
-        if self._standing.is_online or not is_hurried:
+        if self._status.is_online or not is_hurried:
             with suppress(TallystickError, TimeoutError):
                 async with asyncio.timeout(CLOSE_S if is_hurried else timeout_s):
                     await state.until(lambda: state.is_synced_by_node)
@@ -117,7 +117,7 @@ class Delivery:
     def _unreceived(self) -> Unavailable:
         """Return the error for edits that no node has acknowledged."""
         state = self._state
-        failure = state.error or self._standing.failure
+        failure = state.error or self._status.failure
         why = f"({failure.message if failure else 'the nodes did not answer in time'}){self._blocked_by()}"
         unsent = state.outbox.unreceived
         undecided = 0 if isinstance(state.error, NotFound) else state.outbox.undecided
@@ -136,5 +136,5 @@ class Delivery:
 
     def _blocked_by(self) -> str:
         """Return the end of an error's text if the cluster has lost edits that the waiting ones may depend on."""
-        failure = self._standing.resend_failure
+        failure = self._status.resend_failure
         return f"; the cluster lacks earlier edits, and did not accept them again: {failure.message}" if failure else ""

@@ -14,7 +14,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from tallystick.contexts.edit_rows import AckLevel, Row
+from tallystick.contexts.store import AckLevel, Row
 from tallystick.contexts.unsent_edits import EditGroup, UnsentEdits
 from tallystick.errors import TallystickError
 

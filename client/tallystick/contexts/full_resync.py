@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import pycrdt
 
 from tallystick.contexts.edit_changes import EditChanges, changes_of_updates, first_id, without_insertions
-from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
 from tallystick.contexts.epoch_move import EpochMove
 from tallystick.contexts.lib0 import Reader, read_state_vector
 from tallystick.contexts.reapply import PendingEdit, Reapplier, Roots, content_with
 from tallystick.contexts.replica_state import ReplicaState
+from tallystick.contexts.store import AckLevel, Row, StoredReplica
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.contexts.views.kinds import Kind
 from tallystick.errors import Conflict, Reason, TallystickError, error_for
@@ -54,11 +54,11 @@ class FullResync:
     refused: tuple[Row, TallystickError] | None = None
     is_moved: bool = False
 
-    def must_move_first(self, holding: ReplicaState, epoch: int) -> bool:
+    def must_move_first(self, state: ReplicaState, epoch: int) -> bool:
         """Return whether a document of this generation is of no use yet: nodes must first answer the pending edits."""
-        return epoch != holding.epoch and len(holding.outbox) > 0 and not (self.is_moved or self.again_from)
+        return epoch != state.epoch and len(state.outbox) > 0 and not (self.is_moved or self.again_from)
 
-    def plan(self, holding: ReplicaState, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
+    def plan(self, state: ReplicaState, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
         """Decide on each pending edit, without changing anything.
 
         Args:
@@ -68,24 +68,24 @@ class FullResync:
         Raises:
             Corrupt: pycrdt can't apply a document or an edit.
         """
-        if self.is_moved and holding.move is not None:
-            return _after_move(holding, holding.move, kept, content, epoch)
-        if self.refused is not None and epoch == holding.epoch:
-            return _after_refusal(holding, *self.refused, content)
+        if self.is_moved and state.move is not None:
+            return _after_move(state, state.move, kept, content, epoch)
+        if self.refused is not None and epoch == state.epoch:
+            return _after_refusal(state, *self.refused, content)
         if self.again_from:
-            return self._after_reuse(holding, content, epoch)
-        return Replacement(holding.outbox.made_id + 1)
+            return self._after_reuse(state, content, epoch)
+        return Replacement(state.outbox.made_id + 1)
 
-    def _after_reuse(self, holding: ReplicaState, content: bytes, epoch: int) -> Replacement:
+    def _after_reuse(self, state: ReplicaState, content: bytes, epoch: int) -> Replacement:
         error = Conflict("a copy of this replica wrote with the same writer id", reason=Reason.WRITER_IN_USE)
-        from_id = self.again_from if epoch == holding.epoch else 0
-        stay, rows = _split(holding.outbox.rows, self.again_from)
-        before, roots = self.before or b"", holding.roots()
+        from_id = self.again_from if epoch == state.epoch else 0
+        stay, rows = _split(state.outbox.rows, self.again_from)
+        before, roots = self.before or b"", state.roots()
         edits = _pending(before, rows, roots)
         if not from_id:  # a generation began meanwhile, so the earlier edits can't stay as they are
             edits, stay = [*_only_described(before, stay, roots, error), *edits], []
         for edit in edits:
-            if edit.row.id <= holding.sent_id and not (from_id and _only_sets_keys(edit, roots)):
+            if edit.row.id <= state.sent_id and not (from_id and _only_sets_keys(edit, roots)):
                 edit.error, edit.may_be_stored = error, True
         _decide(edits, Reapplier(before, content_with(content, [row.update for row in stay]), roots), error)
         return Replacement(from_id, edits)
@@ -96,13 +96,13 @@ def _only_sets_keys(edit: PendingEdit, roots: Roots) -> bool:
     return all(step.keys and roots.kinds.get(step.root) is not Kind.COUNTER for step in edit.changes.steps)
 
 
-def _after_refusal(holding: ReplicaState, refused: Row, error: TallystickError, content: bytes) -> Replacement:
-    stay, rows = _split(holding.outbox.rows, refused.id)
+def _after_refusal(state: ReplicaState, refused: Row, error: TallystickError, content: bytes) -> Replacement:
+    stay, rows = _split(state.outbox.rows, refused.id)
     with convert_panics():
         state_vector = pycrdt.get_state(content)
-    resent = {row.id: row for row in rows[1:] if row.id <= holding.sent_id and _fits_as_it_is(row, state_vector)}
+    resent = {row.id: row for row in rows[1:] if row.id <= state.sent_id and _fits_as_it_is(row, state_vector)}
     rows = [row for row in rows if row.id not in resent]
-    before, roots = content_with(content, [row.update for row in (*stay, *resent.values())]), holding.roots()
+    before, roots = content_with(content, [row.update for row in (*stay, *resent.values())]), state.roots()
     edits = _pending(before, rows, roots)
     if edits:
         edits[0].error, edits[0].may_be_stored = error, refused.level >= AckLevel.LOCAL
@@ -126,16 +126,16 @@ def _fits_as_it_is(row: Row, state_vector: bytes) -> bool:
     return True
 
 
-def _after_move(holding: ReplicaState, move: EpochMove, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
-    rows = [row for row in move.rows if row.id in move.refused] + _split(holding.outbox.rows, move.last_id + 1)[1]
+def _after_move(state: ReplicaState, move: EpochMove, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
+    rows = [row for row in move.rows if row.id in move.refused] + _split(state.outbox.rows, move.last_id + 1)[1]
     if not rows:
         return Replacement(0)
     error = Conflict(
-        f"the context was compacted to epoch {epoch}, and the edit of epoch {holding.epoch} has no certain place in it",
+        f"the context was compacted to epoch {epoch}, and the edit of epoch {state.epoch} has no certain place in it",
         reason=Reason.EPOCH_CONFLICT,
         metadata={"epoch": str(epoch)},
     )
-    roots, logged = holding.roots(), {row.id for row in kept.rows}
+    roots, logged = state.roots(), {row.id for row in kept.rows}
     lacking = {row_id for row in rows for row_id in range(row.first_id or row.id, row.id + 1)}
     before = content_with(
         kept.base,
@@ -148,7 +148,7 @@ def _after_move(holding: ReplicaState, move: EpochMove, kept: StoredReplica, con
         refusal = move.refused.get(edit.row.id)
         if refusal is not None and refusal.may_be_stored:
             edit.error, edit.may_be_stored = refusal.error, True
-    converted = [row.writer for row in move.rows if row.id not in move.refused] if epoch == holding.epoch + 1 else []
+    converted = [row.writer for row in move.rows if row.id not in move.refused] if epoch == state.epoch + 1 else []
     _decide(edits, Reapplier(before, content, roots, converted[-1] if converted else 0), error)
     return Replacement(0, edits)
 

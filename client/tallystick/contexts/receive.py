@@ -13,12 +13,12 @@ from typing import Final
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
 from tallystick.contexts.changes import Author
-from tallystick.contexts.edit_rows import StoredReplica
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.lib0 import covers, read_state_vector
 from tallystick.contexts.limits import DOCUMENT_BYTES
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.contexts.send import ReopenStream
+from tallystick.contexts.store import StoredReplica
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.sync_stream import OPEN_S, Stream
 from tallystick.contexts.writer_ids import WriterIdPool
@@ -34,8 +34,8 @@ EMPTY_UPDATE: Final = b"\x00\x00"
 class UpdateReceiver:
     """Receiver of one stream."""
 
-    def __init__(self, stream: Stream, holding: ReplicaState, standing: SyncStatus) -> None:
-        self._stream, self._state, self._standing = stream, holding, standing
+    def __init__(self, stream: Stream, state: ReplicaState, status: SyncStatus) -> None:
+        self._stream, self._state, self._status = stream, state, status
         self._is_resyncing = False
         self._pushes = 0
         self._clocks: dict[int, int] = {}
@@ -50,25 +50,25 @@ class UpdateReceiver:
             Corrupt: pycrdt can't apply it.
             ReopenStream: it is of a new generation, to which nodes must first convert pending edits.
         """
-        holding, standing = self._state, self._standing
-        is_exchange, exchange = standing.exchange is not None, standing.exchange or FullResync()
+        state, status = self._state, self._status
+        is_exchange, exchange = status.exchange is not None, status.exchange or FullResync()
         content, cursor = await self._read_whole()
         writer = await supply.fresh(read_state_vector(cursor.state_vector), is_needed=is_exchange)
-        kept = await holding.history() if exchange.is_moved else StoredReplica()
-        await holding.idle()
+        kept = await state.history() if exchange.is_moved else StoredReplica()
+        await state.idle()
         # No `await` from here on, so that no edit comes in between.
-        if exchange.must_move_first(holding, info.epoch):
-            standing.exchange = None
+        if exchange.must_move_first(state, info.epoch):
+            status.exchange = None
             raise ReopenStream
-        plan = exchange.plan(holding, kept, content, info.epoch)
-        if exchange.is_moved and holding.move is not None and holding.move.needs_round(plan.handed_back_id):
-            standing.exchange = None
+        plan = exchange.plan(state, kept, content, info.epoch)
+        if exchange.is_moved and state.move is not None and state.move.needs_round(plan.handed_back_id):
+            status.exchange = None
             raise ReopenStream
-        changes = holding.begin(
+        changes = state.begin(
             guid=info.guid, epoch=info.epoch, schema=info.schema, content=content, writer=writer, from_id=plan.from_id
         )
-        standing.exchange = None
-        holding.reapply(plan.edits, plan.resent, changes)
+        status.exchange = None
+        state.reapply(plan.edits, plan.resent, changes)
         self._caught_up(cursor)
 
     async def _read_whole(self) -> tuple[bytes, context_pb2.Cursor]:
@@ -113,7 +113,7 @@ class UpdateReceiver:
         if self._is_behind(pushed.cursor.state_vector):
             await self._resync()
             return
-        self._standing.record_cursor(pushed.cursor)
+        self._status.record_cursor(pushed.cursor)
 
     def _is_behind(self, state_vector: bytes) -> bool:
         """Return whether the replica lacks edits of the node's document. Long state vectors are compared rarely."""
@@ -134,7 +134,7 @@ class UpdateReceiver:
     def _caught_up(self, cursor: context_pb2.Cursor) -> None:
         self._is_resyncing = False
         self._clocks = read_state_vector(cursor.state_vector)
-        self._standing.caught_up(cursor)
+        self._status.caught_up(cursor)
         self._state.notify_waiters()
 
 

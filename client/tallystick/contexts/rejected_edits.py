@@ -9,9 +9,8 @@ from typing import Final
 
 from tallystick._model.pickled import reads_older_pickles
 from tallystick.contexts.changes import Change
-from tallystick.contexts.edit_rows import RefusedRow
 from tallystick.contexts.limits import REFUSED_BYTES, REFUSED_EDITS
-from tallystick.contexts.store import Store
+from tallystick.contexts.store import RefusedRow, Store
 from tallystick.contexts.subscribers import call_each
 from tallystick.errors import TallystickError
 

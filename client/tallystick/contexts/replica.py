@@ -12,19 +12,21 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Final, NamedTuple, NoReturn
 
 import pycrdt
 
 from tallystick._model.json import JSON
-from tallystick.contexts import open_transactions
+from tallystick.causality.read_tracker import caller_thread
 from tallystick.contexts.change_events import ChangeCollector
 from tallystick.contexts.changes import Change, differences
 from tallystick.contexts.limits import UPDATE_BYTES
-from tallystick.contexts.open_transactions import OpenTransaction, of_current_task
 from tallystick.contexts.typed_document import Document, SharedType, content_of, convert_panics
 from tallystick.contexts.undo import Part, Undo
 from tallystick.contexts.views.kinds import RESERVED, root_key
@@ -111,7 +113,7 @@ class Replica:
     @property
     def is_in_transaction(self) -> bool:
         """Whether the current task is in a local transaction."""
-        return bool(self._open) and of_current_task(self._open) is not None
+        return bool(self._open) and _transaction_of_task(self._open) is not None
 
     @property
     def open_causes(self) -> list[str]:
@@ -163,12 +165,12 @@ class Replica:
 
     def enter(self, cause: str) -> OpenTransaction | None:
         """Open a transaction and return it for `leave`; return None inside another one. Used by `_LocalEdit`."""
-        inside = of_current_task(self._open) if self._open else None
+        inside = _transaction_of_task(self._open) if self._open else None
         if inside is not None:
             self._continue(inside)
             return None
         self._check_editable()
-        opened = open_transactions.enter(cause)
+        opened = _enter_transaction(cause)
         self._open.append(opened)
         self.ended.clear()
         try:
@@ -303,7 +305,7 @@ class Replica:
 
     def _on_transaction_left(self, opened: OpenTransaction) -> None:
         self._open.remove(opened)
-        open_transactions.leave(opened)
+        _leave_transaction(opened)
         if self._made or opened.parts:
             self._causes.append(opened.cause)
         if self._open:
@@ -338,7 +340,7 @@ class Replica:
         self._check_editable()
         if self.is_in_transaction:
             raise Unavailable("cannot undo inside a transaction")
-        opened = open_transactions.enter(cause)
+        opened = _enter_transaction(cause)
         self._open.append(opened)
         try:
             self._pause()
@@ -412,3 +414,53 @@ def too_large(size_bytes: int) -> Invalid:
         reason=Reason.TOO_LARGE,
         metadata={"limit": str(UPDATE_BYTES)},
     )
+
+
+# Finds the transaction that an edit belongs to, while several tasks have one open on the same document.
+# A task that was started inside a transaction belongs to it. In the blocking client, whose calls each run in a task of
+# their own, the calling thread counts.
+
+
+@dataclass(slots=True, eq=False)
+class OpenTransaction:
+    """A local transaction.
+
+    Attributes:
+        cause: reason to record with the edit.
+        thread: thread that opened it through the blocking client.
+        parts: what it changed so far.
+    """
+
+    cause: str
+    thread: threading.Thread | None
+    parts: list[Part] = field(default_factory=list)
+    is_open: bool = True
+
+
+_entered: Final[ContextVar[tuple[OpenTransaction, ...]]] = ContextVar("tallystick_open_transactions", default=())
+
+
+def _enter_transaction(cause: str) -> OpenTransaction:
+    """Return a new transaction of the current task."""
+    opened = OpenTransaction(cause, caller_thread.get())
+    _entered.set((*_entered_now(), opened))
+    return opened
+
+
+def _leave_transaction(opened: OpenTransaction) -> None:
+    """End a transaction, maybe in another task than the one that entered it."""
+    opened.is_open = False
+    _entered.set(_entered_now())
+
+
+def _transaction_of_task(opened: Sequence[OpenTransaction]) -> OpenTransaction | None:
+    """Return the one of these transactions that the current task is in, or None."""
+    entered, thread = _entered.get(), caller_thread.get()
+    for each in reversed(opened):
+        if each in entered or (thread is not None and each.thread is thread):
+            return each
+    return None
+
+
+def _entered_now() -> tuple[OpenTransaction, ...]:
+    return tuple(each for each in _entered.get() if each.is_open)

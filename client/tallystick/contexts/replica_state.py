@@ -14,13 +14,12 @@ from dataclasses import replace
 
 from tallystick.contexts.changes import Author, Change
 from tallystick.contexts.edit_changes import changes_of_updates, types_of, without_insertions
-from tallystick.contexts.edit_rows import AckLevel, Row, StoredReplica
 from tallystick.contexts.epoch_move import EpochMove
 from tallystick.contexts.lib0 import covers, read_state_vector
 from tallystick.contexts.reapply import PendingEdit, Roots
 from tallystick.contexts.rejected_edits import Refusal, RejectedEdits
 from tallystick.contexts.replica import LocalEdit, Replica
-from tallystick.contexts.store import Store
+from tallystick.contexts.store import AckLevel, Row, Store, StoredReplica
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.contexts.unsent_edits import UnsentEdits
 from tallystick.contexts.views.root import kinds_in, set_all_root_types

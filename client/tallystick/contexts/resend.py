@@ -75,10 +75,10 @@ class Resender:
         calls: Calls,
         opening: context_pb2.SyncOpen,
         state: ReplicaState,
-        standing: SyncStatus,
+        status: SyncStatus,
         reuse: WriterReuseDetector,
     ) -> None:
-        self._calls, self._opening, self._state, self._standing = calls, opening, state, standing
+        self._calls, self._opening, self._state, self._status = calls, opening, state, status
         self._reuse = reuse
         self._is_due = asyncio.Event()
 
@@ -107,7 +107,7 @@ class Resender:
                 return
             try:
                 if await self._attempt(endpoint):
-                    self._standing.resend_failure = None
+                    self._status.resend_failure = None
                     return
             except (
                 AttemptError,
@@ -155,10 +155,10 @@ class Resender:
 
     async def _held(self) -> _Held | None:
         """Return what the replica has; None if its document is about to be replaced."""
-        state, standing = self._state, self._standing
+        state, status = self._state, self._status
         while state.replica.is_editing:
             await state.replica.ended.wait()
-        if standing.exchange is not None or standing.is_draining or state.is_moving or state.replica.is_broken:
+        if status.exchange is not None or status.is_draining or state.is_moving or state.replica.is_broken:
             return None
         vector = state.replica.state_vector()
         pending = [(row.writer, row.update) for row in state.outbox.rows]
@@ -187,14 +187,14 @@ class Resender:
         return True
 
     def _on_failure(self, error: TallystickError) -> None:
-        if self._standing.resend_failure is None:
+        if self._status.resend_failure is None:
             logger.warning(
                 "the cluster lacks edits of the context %r that the local copy has, and did not accept them; older "
                 "nodes never do. This is tried again: %s",
                 self._opening.context.name,
                 error,
             )
-        self._standing.resend_failure = error
+        self._status.resend_failure = error
 
 
 async def _read_difference(stream: Stream) -> tuple[bytes, bytes] | None:

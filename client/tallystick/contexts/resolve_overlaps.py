@@ -24,8 +24,7 @@ from tallystick.contexts.node_records import Edit, Overlap
 from tallystick.contexts.stored_context import StoredContext
 from tallystick.contexts.views.kinds import RESERVED, Kind
 from tallystick.contexts.views.map import MapView
-from tallystick.contexts.views.replica_access import ReplicaAccess
-from tallystick.contexts.views.root import kinds_in
+from tallystick.contexts.views.root import ReplicaAccess, kinds_in
 from tallystick.contexts.views.values import ValueLike
 from tallystick.contexts.views.views import Views
 from tallystick.errors import Invalid
@@ -144,12 +143,12 @@ def _pair(overlap: Overlap) -> _Pair:
     return overlap.path, first.writer, first.clock, second.writer, second.clock
 
 
-def _is_settled(overlap: Overlap, standing: Edit | None) -> bool:
+def _is_settled(overlap: Overlap, status: Edit | None) -> bool:
     """Return whether a later edit has replaced both values, or they are equal."""
-    if standing is None or (overlap.first_value is not None and overlap.first_value == overlap.second_value):
+    if status is None or (overlap.first_value is not None and overlap.first_value == overlap.second_value):
         return True
     both = (overlap.first, overlap.second)
-    return not any(edit.writer == standing.writer and edit.clock == standing.clock for edit in both)
+    return not any(edit.writer == status.writer and edit.clock == status.clock for edit in both)
 
 
 def key_of(overlap: Overlap) -> tuple[str, str]:

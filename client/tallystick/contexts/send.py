@@ -15,13 +15,12 @@ from typing import Final
 from tallystick._model.cursor import Cursor
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
-from tallystick.contexts.edit_rows import AckLevel, Row
 from tallystick.contexts.epoch_move import EpochMove
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.limits import UPDATE_BYTES
 from tallystick.contexts.replica import too_large
 from tallystick.contexts.replica_state import ReplicaState
-from tallystick.contexts.store import Store
+from tallystick.contexts.store import AckLevel, Row, Store
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.sync_stream import Stream
 from tallystick.contexts.unsent_edits import EditGroup
@@ -51,25 +50,25 @@ class UpdateSender:
     def __init__(
         self,
         stream: Stream,
-        holding: ReplicaState,
+        state: ReplicaState,
         store: Store,
-        standing: SyncStatus,
+        status: SyncStatus,
         reuse: WriterReuseDetector,
         clock: Callable[[], float],
     ) -> None:
-        self._stream, self._state, self._store = stream, holding, store
-        self._standing, self._reuse, self._clock = standing, reuse, clock
+        self._stream, self._state, self._store = stream, state, store
+        self._status, self._reuse, self._clock = status, reuse, clock
         self._move: EpochMove | None = None  # set if this stream sends edits of the old generation
         self._has_sent = False
 
     async def run(self) -> None:
         """Send local edits until cancelled, or until the stream must be closed."""
-        holding = self._state
-        if holding.move is not None and self._move is None:
+        state = self._state
+        if state.move is not None and self._move is None:
             self._stream.break_off(f"{self._stream.endpoint.address} does not have the new generation yet")
             return
         while True:
-            group = (self._move or holding.outbox).next_group(self._clock())
+            group = (self._move or state.outbox).next_group(self._clock())
             if group is not None:
                 self._has_sent = True
                 if len(group.update) > UPDATE_BYTES and self._move is None:
@@ -81,33 +80,33 @@ class UpdateSender:
                 except Unavailable as error:
                     self._stream.break_off(f"cannot record what was sent: {error.message}")
                     return
-                holding.on_sent(group.last_id)
+                state.on_sent(group.last_id)
                 if self._move is not None:  # Late edits have a queue of their own, and may now be stored too.
-                    holding.outbox.mark_all_sent()
+                    state.outbox.mark_all_sent()
                 await self._stream.send(context_pb2.SyncRequest(update=_message(group)))
                 continue
-            since_s = (holding.outbox if self._move is None else self._move.queue).oldest_unacknowledged_s()
+            since_s = (state.outbox if self._move is None else self._move.queue).oldest_unacknowledged_s()
             if since_s is not None and self._clock() - since_s > ACK_S:
                 self._stream.break_off(f"{self._stream.endpoint.address} acknowledged nothing for {ACK_S} s")
                 return
-            holding.more.clear()
+            state.more.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(ACK_S if since_s is not None else None):
-                    await holding.more.wait()
+                    await state.more.wait()
 
     def on_ack(self, ack: context_pb2.SyncAck) -> None:
         """Handle an acknowledgement. Raises `ReopenStream` if a move to a new generation begins or ends with it."""
         level = AckLevel.QUORUM if ack.level == context_pb2.ACK_LEVEL_QUORUM else AckLevel.LOCAL
         if self._move is not None:
             if level is AckLevel.QUORUM and ack.cursor.guid:
-                self._standing.after = Cursor.of(ack.cursor)  # the node of the new document must have these edits
+                self._status.after = Cursor.of(ack.cursor)  # the node of the new document must have these edits
             self._move.on_ack(ack.number, level)
             self._state.on_converted(self._move.local_id)
             self._check_moved(self._move)
         elif ack.cursor.epoch > self._state.epoch:  # it overtook the notice of the new generation
             raise ReopenStream
         else:
-            self._standing.record_cursor(ack.cursor)
+            self._status.record_cursor(ack.cursor)
             self._state.on_ack(ack.number, level)
             self._state.squash()  # also called here, since a client that only writes receives no updates
 
@@ -143,7 +142,7 @@ class UpdateSender:
     def _give_up(self, row: Row, error: TallystickError) -> None:
         """Give up an edit: fetch the document without it, and make the edits after it again."""
         self._state.is_remaking = True
-        self._standing.exchange = FullResync(refused=(row, error))
+        self._status.exchange = FullResync(refused=(row, error))
 
     def on_new_epoch(self) -> None:
         """Handle a new generation of the document: from now on, this stream has nodes convert the pending edits.
@@ -151,21 +150,21 @@ class UpdateSender:
         Raises:
             ReopenStream: there are none, or this stream has sent edits already.
         """
-        holding = self._state
+        state = self._state
         if self._move is not None:
             return
-        holding.move = move = holding.move or EpochMove()
-        if self._has_sent and len(holding.outbox):
+        state.move = move = state.move or EpochMove()
+        if self._has_sent and len(state.outbox):
             raise ReopenStream
-        self._move, self._standing.is_draining = move, True
-        move.begin_stream(holding.outbox.rows, holding.sent_id)
-        holding.more.set()
+        self._move, self._status.is_draining = move, True
+        move.begin_stream(state.outbox.rows, state.sent_id)
+        state.more.set()
         self._check_moved(move)
 
     def _check_moved(self, move: EpochMove) -> None:
         """Close the stream once it has all its answers, and request the new document if no edit must be sent again."""
         if move.is_answered:
-            self._standing.exchange = FullResync(is_moved=True) if move.is_done else None
+            self._status.exchange = FullResync(is_moved=True) if move.is_done else None
             raise ReopenStream
 
 

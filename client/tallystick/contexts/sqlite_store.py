@@ -27,8 +27,8 @@ from tallystick._os.private_files import make_private_folder
 from tallystick._os.system import OPEN_OR_CREATE, SQLITE_FULL_SYNC, lock_file
 from tallystick._util.shield import shield
 from tallystick.contexts.changes import Change, ChangeKind
-from tallystick.contexts.edit_rows import AckLevel, RefusedRow, Row, StoredReplica
 from tallystick.contexts.limits import BACKLOG_BYTES, LOG_BYTES, LOG_UPDATES
+from tallystick.contexts.store import AckLevel, RefusedRow, Row, StoredReplica
 from tallystick.errors import Conflict, Corrupt, Overloaded, Reason, Unavailable, error_for
 
 FORMAT: Final = 1

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import re
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from datetime import datetime
 from typing import Final
 
+import grpc
+
 from tallystick._model.cursor import Cursor
-from tallystick._model.json import JSON, check_text
+from tallystick._model.json import JSON, check_text, decode, to_unix_ms
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import Calls
+from tallystick._rpc.calls import AttemptError, Calls
+from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
+from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.repeating import if_undecided
+from tallystick._rpc.retry import Failure, failure_of
 from tallystick.agents.reads import PAGE
+from tallystick.contexts.limits import DOCUMENT_BYTES
 from tallystick.contexts.node_records import (
     BlameLine,
     Compaction,
@@ -33,14 +42,15 @@ from tallystick.contexts.node_records import (
 )
 from tallystick.contexts.presence import Presence
 from tallystick.contexts.registry import Contexts
-from tallystick.contexts.restore_keys import new_restore_key, writer_of
-from tallystick.contexts.snapshot_reader import At, SnapshotReader, at_message
-from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import Invalid, Unavailable
+from tallystick.contexts.writer_ids import WriterIdClient, draw
+from tallystick.errors import Compacted, Corrupt, Invalid, TallystickError, Unavailable, Undecided
 from tallystick.v1 import common_pb2, context_pb2
 
 FOLLOW_S: Final = 0.3
 """Pause between requests for new edits in `history(follow=True)`."""
+
+At = int | datetime | str
+"""An earlier state: a number of a node's update log, a time, or the name of a version."""
 
 
 class StoredContext:
@@ -348,3 +358,140 @@ class StoredContext:
     def presence(self) -> Presence:
         """Return the presence data, read-only. Close it after use."""
         return Presence(self._calls, self._ref, actor=self._actor, writer=lambda: None)
+
+
+class SnapshotReader:
+    """Reader of one context's content. Numbers in `At` are those of the node that answers."""
+
+    def __init__(self, calls: Calls, ref: context_pb2.ContextRef) -> None:
+        self._calls, self._ref = calls, ref
+
+    async def show(self, at: At | None, after: Cursor | None, timeout_s: float | None) -> JSON:
+        """Return the current or an earlier content as JSON, from any node.
+
+        Args:
+            after: cursor that the node must have reached before it answers.
+
+        Raises:
+            Refused: the node refused the request.
+            Unavailable: no node answered.
+        """
+        return decode(await self._pull(self._request(at, after, as_json=True), timeout_s))
+
+    async def document(self, at: At | None, timeout_s: float | None, after: Cursor | None = None) -> bytes:
+        """Return the current or an earlier document as one update, from any node. Raises as `show`."""
+        return await self._pull(self._request(at, after, as_json=False), timeout_s)
+
+    async def document_at(self, cursor: Cursor, timeout_s: float | None) -> bytes:
+        """Return the document at a cursor as one update, from the cursor's node.
+
+        Raises:
+            Compacted: the node no longer has it, or is unreachable.
+        """
+        request = context_pb2.PullRequest(context=self._ref, at=context_pb2.At(number=cursor.number))
+        calls = self._calls
+        limit_s = calls.timeout_s if timeout_s is None else timeout_s
+        why: TallystickError | None = None
+        for endpoint in calls.endpoints.all() if cursor.node_id and cursor.number else ():
+            try:
+                return await self._pull_once(endpoint, request, limit_s, node_id=cursor.node_id)
+            except AttemptError as attempt:
+                why = attempt.failure.error
+        raise Compacted(
+            f"the content of {self._ref.name!r} at that cursor is not stored here, and "
+            f"{cursor.node_id!r} is unreachable"
+        ) from why
+
+    def _request(self, at: At | None, after: Cursor | None, *, as_json: bool) -> context_pb2.PullRequest:
+        request = context_pb2.PullRequest(context=self._ref, as_json=as_json)
+        if at is not None:
+            request.at.CopyFrom(at_message(at))
+        if after is not None:
+            request.after.CopyFrom(after.message())
+        return request
+
+    async def _pull(self, request: context_pb2.PullRequest, timeout_s: float | None) -> bytes:
+        calls, retry = self._calls, self._calls.retry(timeout_s)
+        while True:
+            calls.check_open()
+            endpoint = calls.endpoints.for_any(calls.outside.clock())
+            try:
+                return await self._pull_once(endpoint, request, retry.deadline_s - calls.outside.clock())
+            except AttemptError as attempt:
+                calls.failed(endpoint, attempt.failure)
+                pause_s = retry.after(attempt.failure, calls.outside.clock())
+            await asyncio.sleep(pause_s)
+
+    async def _pull_once(
+        self, endpoint: Endpoint, request: context_pb2.PullRequest, timeout_s: float, node_id: str = ""
+    ) -> bytes:
+        await self._calls.ready(endpoint, timeout_s)
+        call = endpoint.contexts.Pull(request, timeout=max(0.001, timeout_s))
+        data = bytearray()
+        before = cancellations()
+        try:
+            while True:
+                part = await call.read()
+                if not isinstance(part, context_pb2.PullResponse):
+                    break
+                if node_id and part.HasField("header") and part.header.node_id != node_id:
+                    raise AttemptError(Failure(Unavailable(f"{endpoint.address} is not {node_id}")))
+                data += part.data
+                if len(data) > DOCUMENT_BYTES:
+                    raise AttemptError(Failure(Corrupt(f"{endpoint.address} sent an incomplete document")))
+        except grpc.aio.AioRpcError as rpc:
+            raise_if_cancelled(before)
+            raise AttemptError(failure_of(rpc, writes=False, endpoint=endpoint.address)) from rpc
+        except asyncio.CancelledError:
+            self._calls.raise_if_closed(writes=False)
+            raise
+        finally:
+            call.cancel()
+        if not data:
+            raise AttemptError(Failure(Unavailable(f"{endpoint.address} sent no data")))
+        return bytes(data)
+
+
+def at_message(at: At) -> context_pb2.At:
+    """Return the message for an earlier state.
+
+    Raises:
+        Invalid: a time without a time zone, or a number below 1.
+    """
+    if isinstance(at, datetime):
+        return context_pb2.At(time_unix_ms=to_unix_ms(at))
+    if isinstance(at, str):
+        check_text(version=at)
+        return context_pb2.At(version=at)
+    if isinstance(at, bool) or at < 1:
+        raise Invalid("an update number must be greater than 0", metadata={"field": "at"})
+    return context_pb2.At(number=at)
+
+
+# Idempotency keys of restores. Nodes recognize a repeated restore by its writer id, so each key stands for one.
+# A key that the client makes names an id that the cluster assigned, which nodes of every version accept. Any other key
+# is hashed to an id in the range that replicas draw from.
+
+
+class RestoreNotReceived(Undecided, Unavailable):
+    """A restore was made, but has not reached the replica. Programs catch it as either of its bases."""
+
+
+async def new_restore_key(writers: WriterIdClient, at: context_pb2.At, timeout_s: float | None) -> str:
+    """Return a key for a new restore. Raises `Unavailable` if no majority answers."""
+    try:
+        writer = await writers.take(timeout_s=timeout_s)
+    except Undecided as error:  # it concerns only the ids
+        raise Unavailable(f"nothing was restored, since no writer id was assigned: {error.message}") from error
+    return f"restore-{writer}-{_digest('', at)[:8]}"
+
+
+def writer_of(key: str, at: context_pb2.At) -> int:
+    """Return the writer id of a restore. The same key has another one for another `at`."""
+    check_text(idempotency_key=key)
+    made = re.fullmatch(rf"restore-([0-9]{{1,16}})-{_digest('', at)[:8]}", key)
+    return int(made[1]) if made else draw(lambda: _digest(key, at))
+
+
+def _digest(key: str, at: context_pb2.At) -> str:
+    return hashlib.sha256(f"{at.SerializeToString().hex()}/{key}".encode()).hexdigest()[:32]

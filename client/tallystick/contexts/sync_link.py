@@ -16,11 +16,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from tallystick._model.cursor import Cursor
-from tallystick._model.json import JSONLike, encode
+from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AttemptError, Calls
 from tallystick._rpc.cancellation import cancel_all
@@ -37,11 +39,13 @@ from tallystick.contexts.send import PASSING, ReopenStream, UpdateSender
 from tallystick.contexts.store import Store
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.sync_stream import OPEN_S, Stream
-from tallystick.contexts.wanted_schema import WantedSchema
+from tallystick.contexts.views.root import kinds_in
 from tallystick.contexts.writer_ids import WriterIdClient, WriterIdPool
 from tallystick.contexts.writer_reuse import WriterReuseDetector
 from tallystick.errors import Conflict, Corrupt, NotFound, Reason, TallystickError, Unavailable, Undecided
 from tallystick.v1 import context_pb2
+
+logger: Final = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +71,7 @@ class SyncLink:
     """Synchronizes one replica.
 
     Attributes:
-        standing: state of the connection.
+        status: state of the connection.
         supply: writer ids.
         schema: the schema that the program gave.
     """
@@ -78,20 +82,20 @@ class SyncLink:
         contexts: Contexts,
         writers: WriterIdClient,
         origin: DocumentSource,
-        holding: ReplicaState,
+        state: ReplicaState,
         store: Store,
     ) -> None:
         self._calls, self._contexts = calls, contexts
-        self._origin, self._state, self._store = origin, holding, store
+        self._origin, self._state, self._store = origin, state, store
         self._stream: Stream | None = None
         self._new_guid = bytes.fromhex(calls.outside.new_key())
         self._is_created = False
-        self.standing = SyncStatus(origin.after)
-        self.supply = WriterIdPool(calls, writers, origin.ref.name, holding, store, self.standing)
-        self.schema = WantedSchema(origin.ref.name, origin.schema, holding)
-        self._reuse = WriterReuseDetector(holding, store, self.supply)
+        self.status = SyncStatus(origin.after)
+        self.supply = WriterIdPool(calls, writers, origin.ref.name, state, store, self.status)
+        self.schema = _WantedSchema(origin.ref.name, origin.schema, state)
+        self._reuse = WriterReuseDetector(state, store, self.supply)
         opening = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
-        self._resender = Resender(calls, opening, holding, self.standing, self._reuse)
+        self._resender = Resender(calls, opening, state, self.status, self._reuse)
 
     async def run(self) -> TallystickError:
         """Synchronize until the context is refused permanently or the client is closed, and return that error."""
@@ -117,7 +121,7 @@ class SyncLink:
 
     async def _once(self) -> None:
         """Run one stream, and handle its end."""
-        calls, standing = self._calls, self.standing
+        calls, status = self._calls, self.status
         endpoint = calls.endpoints.for_any(calls.outside.clock())
         try:
             calls.check_open()
@@ -131,13 +135,13 @@ class SyncLink:
         except (Unavailable, Undecided) as error:  # the client is closed, or there is no writer id
             await self._on_failure(Failure(error))
         except Corrupt as error:  # pycrdt could not apply an update: fetch the full document
-            standing.exchange = standing.exchange or FullResync()
+            status.exchange = status.exchange or FullResync()
             await self._on_failure(Failure(error))
         finally:
-            standing.is_online, self._stream = False, None
+            status.is_online, self._stream = False, None
 
     async def _on_failure(self, failure: Failure) -> None:
-        self.standing.is_online, self.standing.failure = False, failure.error
+        self.status.is_online, self.status.failure = False, failure.error
         self._state.notify_waiters()
         if failure.is_final:
             await self._on_refused(failure.error)
@@ -145,8 +149,8 @@ class SyncLink:
             await self._pause(failure.retry_after_s)
 
     async def _pause(self, at_least_s: float = 0.0) -> None:
-        await asyncio.sleep(max(at_least_s, wait_s(self.standing.failures, self._calls.outside.rng)))
-        self.standing.failures += 1
+        await asyncio.sleep(max(at_least_s, wait_s(self.status.failures, self._calls.outside.rng)))
+        self.status.failures += 1
 
     async def _on_refused(self, error: TallystickError) -> None:
         """Handle a refused stream: create a missing context, retry temporary refusals, else close the context."""
@@ -160,7 +164,7 @@ class SyncLink:
             if error.reason is Reason.CONTEXT_NOT_FOUND:
                 await self._create_or_confirm()
         except (Unavailable, Undecided) as unclear:
-            self.standing.failure = unclear
+            self.status.failure = unclear
         except NotFound as gone:
             self._state.end(self._name_local_copy(gone))
         except TallystickError as refused:
@@ -195,39 +199,39 @@ class SyncLink:
         Raises:
             NotFound: the context was deleted.
         """
-        origin, holding = self._origin, self._state
-        if not holding.guid and origin.create and not self._is_created:
+        origin, state = self._origin, self._state
+        if not state.guid and origin.create and not self._is_created:
             await self._contexts.create(
                 origin.ref.name, schema=origin.schema, seed=origin.seed, guid=self._new_guid, exist_ok=True
             )
             self._is_created = True
             return
         info = await self._contexts.describe(origin.ref.name, consistency=Consistency.LINEARIZABLE)
-        if holding.guid not in (b"", info.guid):
+        if state.guid not in (b"", info.guid):
             raise NotFound(
                 f"the context {origin.ref.name!r} was deleted, and another context now has its name",
                 reason=Reason.CONTEXT_NOT_FOUND,
             )
 
     async def _talk(self, stream: Stream) -> None:
-        holding, standing = self._state, self.standing
-        standing.is_draining = False
-        receiving = UpdateReceiver(stream, holding, standing)
-        sending = UpdateSender(stream, holding, self._store, standing, self._reuse, self._calls.outside.clock)
-        is_whole = standing.exchange is not None or not holding.guid
+        state, status = self._state, self.status
+        status.is_draining = False
+        receiving = UpdateReceiver(stream, state, status)
+        sending = UpdateSender(stream, state, self._store, status, self._reuse, self._calls.outside.clock)
+        is_whole = status.exchange is not None or not state.guid
         opening = self._open_message(is_whole=is_whole)
         await stream.send(context_pb2.SyncRequest(open=opening))
-        first = await stream.read(OPEN_S + (self._calls.timeout_s if standing.after is not None else 0))
+        first = await stream.read(OPEN_S + (self._calls.timeout_s if status.after is not None else 0))
         info = self._on_opened(stream.endpoint, first)
         if is_whole:
             self.supply.expect(info.guid, info.epoch)
             await receiving.replace_document(info, self.supply)
         else:
             await self._check_reuse(info, first.opened.cursor)
-            if info.epoch != holding.epoch:
+            if info.epoch != state.epoch:
                 sending.on_new_epoch()
         self._take_schema(info, has_asked=bool(opening.new_roots))
-        holding.outbox.restart()
+        state.outbox.restart()
         watching = self._watch_node(stream, first.opened.header.age_ms)
         tasks = [asyncio.create_task(sending.run()), asyncio.create_task(watching)]
         if not is_whole:
@@ -243,11 +247,11 @@ class SyncLink:
         _leave(stream)
 
     def _open_message(self, *, is_whole: bool) -> context_pb2.SyncOpen:
-        holding, origin, after = self._state, self._origin, self.standing.after
+        state, origin, after = self._state, self._origin, self.status.after
         message = context_pb2.SyncOpen(context=origin.ref, actor=origin.actor, incarnation=self.supply.incarnation)
         if not is_whole:
-            message.guid, message.epoch = holding.guid, holding.epoch
-            message.state_vector = holding.replica.state_vector()
+            message.guid, message.epoch = state.guid, state.epoch
+            message.state_vector = state.replica.state_vector()
         if new_roots := self.schema.new_roots():
             message.new_roots = encode(new_roots)
         if after is not None:
@@ -260,7 +264,7 @@ class SyncLink:
             self._state.schema = info.schema
             self._store.set_schema(info.schema)
         if not has_asked and self.schema.new_roots():
-            self.standing.has_caught_up = False
+            self.status.has_caught_up = False
             raise ReopenStream
         self.schema.settle()
 
@@ -269,8 +273,8 @@ class SyncLink:
             info = first.moved.info
         else:
             info = first.opened.info
-            if first.opened.takes_drawn_writers and not self.standing.takes_drawn_writers:
-                self.standing.takes_drawn_writers = True
+            if first.opened.takes_drawn_writers and not self.status.takes_drawn_writers:
+                self.status.takes_drawn_writers = True
                 self._store.allow_drawn_writers()
             self._calls.answered(endpoint, first.opened.header)
             if not self._state.guid and self._calls.contexts_session.is_ahead_of(first.opened.header.revision):
@@ -286,14 +290,14 @@ class SyncLink:
         reused = self._reuse.find_reused(read_state_vector(cursor.state_vector))
         if reused:
             is_moved = info.epoch != self._state.epoch
-            self.standing.exchange = await self._reuse.leave(reused, is_moved=is_moved)
+            self.status.exchange = await self._reuse.leave(reused, is_moved=is_moved)
             raise ReopenStream
 
     async def _take(self, response: context_pb2.SyncResponse, receiving: UpdateReceiver, sending: UpdateSender) -> None:
         match response.WhichOneof("body"):
-            case "pushed" if not self.standing.is_draining:
+            case "pushed" if not self.status.is_draining:
                 await receiving.apply_pushed(response.pushed)
-            case "part" if not self.standing.is_draining:
+            case "part" if not self.status.is_draining:
                 await receiving.take_part(response.part)
             case "ack":
                 sending.on_ack(response.ack)
@@ -307,3 +311,60 @@ class SyncLink:
 
 def _leave(stream: Stream) -> None:
     stream.break_off(f"{stream.endpoint.address} has no contact with the leader")
+
+
+class _WantedSchema:
+    """The program's schema of one context. Its new roots can be used before a node has added them.
+
+    Roots are only added, so programs with the older schema keep working. A root that the document already uses as
+    another kind is not added: that would lock its users out.
+    """
+
+    def __init__(self, name: str, schema: Mapping[str, JSONLike] | None, state: ReplicaState) -> None:
+        self._name, self._state = name, state
+        self._wanted = None if schema is None else _object(decode(encode(schema)))
+        """None once a node has answered."""
+
+    def new_roots(self) -> dict[str, JSON]:
+        """Return the roots that a node should add. There are none until the replica has the document."""
+        if self._wanted is None or not self._state.guid:
+            return {}
+        stored = _roots(decode(self._state.schema))
+        new = {name: root for name, root in _roots(self._wanted).items() if name not in stored}
+        kinds = kinds_in(self._state.replica.doc) if new else {}
+        taken = {name for name, kind in kinds.items() if _object(new.get(name)).get("type", kind) != kind}
+        return {name: root for name, root in new.items() if name not in taken}
+
+    def current(self) -> JSON:
+        """Return the context's schema with the new roots."""
+        stored, new = decode(self._state.schema), self.new_roots()
+        return {**_object(stored), "roots": _roots(stored) | new} if new else stored
+
+    def is_newer(self, schema: bytes) -> bool:
+        """Return whether a node's schema has more roots than the replica's. A node that is behind has fewer."""
+        return len(_roots(decode(schema))) > len(_roots(decode(self._state.schema)))
+
+    def settle(self) -> None:
+        """Use the context's schema from now on, and log where it differs from the program's."""
+        wanted, self._wanted = self._wanted, None
+        if wanted is None:
+            return
+        stored = _object(decode(self._state.schema))
+        different = [f"root {name!r}" for name, root in _roots(wanted).items() if _roots(stored).get(name) != root]
+        if bool(wanted.get("strict")) != bool(stored.get("strict")):
+            different.append('"strict"')
+        if different:
+            logger.warning(
+                "context %r keeps its schema, which differs from the given one in: %s. Only valid new roots are added, "
+                "once all nodes are upgraded; for other changes use a new root or context",
+                self._name,
+                ", ".join(different),
+            )
+
+
+def _object(value: JSON) -> dict[str, JSON]:
+    return value if isinstance(value, dict) else {}
+
+
+def _roots(schema: JSON) -> dict[str, JSON]:
+    return _object(_object(schema).get("roots"))

@@ -4,31 +4,33 @@
 - The last `UNDO_STEPS` transactions can be undone, since the replica was opened.
 - A transaction has several parts if others were made during it. Each part is undone by itself, the last one first.
 - pycrdt's undo manager undoes changes of lists, texts and XML. With maps alone it loses keys that two replicas set at
-  once, so what their keys held is recorded here, and put back (`undo_values.py`).
+  once, so what their keys held is recorded here, and put back (`_undone_values`).
 - The manager is made for each undo, from the ids that the part wrote and deleted. `_holder`, another one, only keeps
   pycrdt from discarding deleted content. It accepts no new roots during a transaction.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, cast
+from typing import Final, TypeAlias, cast
 
 import pycrdt
 
 from tallystick.contexts.lib0 import Reader, read_state_vector, write_uint
 from tallystick.contexts.limits import UNDO_STEPS
 from tallystick.contexts.typed_document import Document, SharedType, convert_panics
-from tallystick.contexts.undo_values import restored, same
-from tallystick.contexts.views.kinds import OWN_KEYS, RESERVED, RESTORED, Kind
+from tallystick.contexts.views.kinds import OWN_KEYS, RESERVED, RESTORED, Kind, counter_value, register_slots
 from tallystick.contexts.views.root import ABSENT, MapRoot, get_or_absent, kinds_in
 
 KEPT_PARTS: Final = 3 * UNDO_STEPS
 """Number of parts after which `_holder` is replaced, so that it does not grow without end."""
 
 _PLAIN: Final = (type(None), bool, int, float, str, bytes, bytearray, list, dict)
+
+KeyValues: TypeAlias = "Mapping[str, object]"
 
 
 @dataclass(slots=True)
@@ -170,12 +172,12 @@ class Undo:
         self, name: str, kind: Kind | None, changed: dict[str, tuple[object, object]], before: dict[str, object]
     ) -> None:
         root = cast("MapRoot", self._doc.typed[name])
-        wanted = restored(kind, self._doc.client_id, changed, before)
+        wanted = _undone_values(kind, self._doc.client_id, changed, before)
         if kind not in OWN_KEYS:  # the manager may have changed keys that should stay
             wanted = {key: wanted.get(key, before.get(key, ABSENT)) for key in changed}
         for key, value in wanted.items():
             now = get_or_absent(root, key)
-            if same(now, value):
+            if _is_same(now, value):
                 continue
             if value is ABSENT:
                 del root[key]
@@ -213,3 +215,72 @@ class Undo:
         )
         manager.include_origin(self._origin)
         return manager
+
+
+# The values that undo puts back in roots that are stored as maps, by the kind of the root.
+# - A key gets back its value from before the edit, unless it holds another value by now: another replica set that one.
+# - Counters, sets and registers have keys for each writer. Only the writer itself may write them: of two values under
+#   one key, one would vanish. So undo subtracts from a counter, and brings back elements and values under own keys.
+
+
+def _is_same(one: object, other: object) -> bool:
+    """Return whether two values are equal; 1 and True are not."""
+    return one == other and isinstance(one, bool) == isinstance(other, bool)
+
+
+def _undone_values(
+    kind: Kind | None, writer: int, changed: Mapping[str, tuple[object, object]], now: KeyValues
+) -> dict[str, object]:
+    """Return the keys to write, with `ABSENT` for those to delete.
+
+    Args:
+        changed: by key, the value before the edit and after it.
+        now: current content of the root.
+    """
+    if kind is Kind.COUNTER:
+        return _counter(changed, now)
+    if kind is Kind.SET:
+        return _set(writer, changed, now)
+    if kind is Kind.REGISTER:
+        return _register(writer, changed, now)
+    return {key: old for key, (old, new) in changed.items() if _is_same(now.get(key, ABSENT), new)}
+
+
+def _counter(changed: Mapping[str, tuple[object, object]], now: KeyValues) -> dict[str, object]:
+    wanted: dict[str, object] = {}
+    for key, (old, new) in changed.items():
+        if _is_same(now.get(key, ABSENT), new):
+            wanted[key] = old
+        else:
+            wanted[key] = counter_value((now.get(key, 0), old, -counter_value((new,))))
+    return wanted
+
+
+def _set(writer: int, changed: Mapping[str, tuple[object, object]], now: KeyValues) -> dict[str, object]:
+    wanted: dict[str, object] = {}
+    held = {key.rpartition("#")[0] for key in now}
+    for key, (old, new) in changed.items():
+        text = key.rpartition("#")[0]
+        if old is ABSENT and key in now:
+            wanted[key] = ABSENT
+        elif new is ABSENT and text not in held:
+            wanted[f"{text}#{writer}"] = True
+    return wanted
+
+
+def _register(writer: int, changed: Mapping[str, tuple[object, object]], now: KeyValues) -> dict[str, object]:
+    written = [new for _, new in changed.values() if new is not ABSENT]
+    # By value, since an earlier undo may have brought it back under another key.
+    left = [key for key, value in now.items() if key.partition("/")[0] == str(writer) and value in written]
+    if len(left) < len(written) or (not written and now):
+        return {}  # somebody who had seen the value set another one
+    before = {key: old for key, (old, _) in changed.items() if old is not ABSENT}
+    latest = sorted(before, key=lambda key: _order(key, before[key]), reverse=True)
+    own = (str(writer) if place == 1 else f"{writer}/{place}" for place in itertools.count(1))
+    free = (key for key in own if key in left or key not in now)
+    return dict.fromkeys(left, ABSENT) | {next(free): before[key] for key in latest}
+
+
+def _order(key: str, value: object) -> tuple[int, int, int]:
+    (slot,) = register_slots({key: value})
+    return slot.unix_ms, slot.count, slot.writer

@@ -16,7 +16,6 @@ from typing import Final
 
 import pycrdt
 
-from tallystick.contexts.edit_rows import AckLevel, Row
 from tallystick.contexts.limits import (
     GROUP_BYTES,
     GROUP_SPAN_MS,
@@ -25,6 +24,7 @@ from tallystick.contexts.limits import (
     OUTBOX_UPDATES,
     UNANSWERED,
 )
+from tallystick.contexts.store import AckLevel, Row
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.errors import Overloaded
 

@@ -23,11 +23,10 @@ import pycrdt
 
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.retry import wait_s
-from tallystick.contexts.edit_rows import StoredReplica
 from tallystick.contexts.lib0 import read_state_vector
 from tallystick.contexts.limits import SPARES, WRITERS_ASKED
 from tallystick.contexts.replica_state import ReplicaState
-from tallystick.contexts.store import Store
+from tallystick.contexts.store import Store, StoredReplica
 from tallystick.contexts.sync_status import SyncStatus
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.errors import Corrupt, TallystickError, Unavailable, Undecided
@@ -158,12 +157,12 @@ class WriterIdPool:
         calls: Calls,
         writers: WriterIdClient,
         name: str,
-        holding: ReplicaState,
+        state: ReplicaState,
         store: Store,
-        standing: SyncStatus,
+        status: SyncStatus,
     ) -> None:
-        self._calls, self._writers, self._holding = calls, writers, holding
-        self._store, self._standing = store, standing
+        self._calls, self._writers, self._state = calls, writers, state
+        self._store, self._status = store, status
         self._name = name
         self._kept: KeptWriter | None = None
         self.has_spares = False
@@ -183,14 +182,14 @@ class WriterIdPool:
         if not stored.guid:
             self._kept = kept
             return
-        holding = self._holding
+        state = self._state
         if kept is None or not stored.takes_drawn_writers:
-            holding.load(stored, await self._first(stored))
+            state.load(stored, await self._first(stored))
             return
-        self._standing.takes_drawn_writers = True
-        holding.load(stored, kept.writer)
-        if not self._continues(kept, stored.guid, stored.epoch, read_state_vector(holding.replica.state_vector())):
-            holding.take_writer(await self._first(stored))
+        self._status.takes_drawn_writers = True
+        state.load(stored, kept.writer)
+        if not self._continues(kept, stored.guid, stored.epoch, read_state_vector(state.replica.state_vector())):
+            state.take_writer(await self._first(stored))
 
     def expect(self, guid: bytes, epoch: int) -> None:
         """Record which document the next call of `fresh` is for."""
@@ -199,15 +198,15 @@ class WriterIdPool:
 
     def close(self, presence_clock: int) -> None:
         """Keep the replica's id for the next one of this client, if a majority has everything written under it."""
-        holding, replica = self._holding, self._holding.replica
-        is_settled = not (len(holding.outbox) or holding.is_moving or replica.is_editing or replica.is_broken)
-        if not is_settled or self._standing.exchange is not None or holding.error is not None:
+        state, replica = self._state, self._state.replica
+        is_settled = not (len(state.outbox) or state.is_moving or replica.is_editing or replica.is_broken)
+        if not is_settled or self._status.exchange is not None or state.error is not None:
             return
         if replica.has_writer and is_drawn(replica.writer):
             clock = read_state_vector(replica.state_vector()).get(replica.writer, 0)
             kept = KeptWriter(
-                guid=holding.guid,
-                epoch=holding.epoch,
+                guid=state.guid,
+                epoch=state.epoch,
                 writer=replica.writer,
                 clock=clock,
                 incarnation=self.incarnation,
@@ -227,7 +226,7 @@ class WriterIdPool:
     async def _first(self, kept: StoredReplica) -> int | None:
         if not kept.takes_drawn_writers:
             return await self._store.take_spare()
-        self._standing.takes_drawn_writers = True
+        self._status.takes_drawn_writers = True
         with convert_panics():
             known = read_state_vector(pycrdt.get_state(kept.base)) if kept.base else {}
         return draw(self._calls.outside.new_key, known.keys() | {row.writer for row in kept.rows})
@@ -242,7 +241,7 @@ class WriterIdPool:
             Unavailable, Undecided: there is none, and one is needed.
         """
         kept, self._kept = self._kept, None
-        if self._standing.takes_drawn_writers:
+        if self._status.takes_drawn_writers:
             if kept is not None and self._continues(kept, kept.guid, kept.epoch, known):
                 return kept.writer
             return draw(self._calls.outside.new_key, known)
@@ -261,22 +260,22 @@ class WriterIdPool:
 
     async def run(self) -> None:
         """Assign an id to a replica without one, and fill up the spares. Returns when both are done."""
-        attempt, holding = 0, self._holding
+        attempt, state = 0, self._state
         while True:
             try:
-                await holding.until(lambda: holding.guid != b"" and self._standing.has_caught_up)
-                if not holding.replica.has_writer:
-                    known = read_state_vector(holding.replica.state_vector())
+                await state.until(lambda: state.guid != b"" and self._status.has_caught_up)
+                if not state.replica.has_writer:
+                    known = read_state_vector(state.replica.state_vector())
                     writer = await self.fresh(known, is_needed=True)
-                    await holding.idle()
-                    holding.take_writer(writer)
-                if not self._store.is_durable or self._standing.takes_drawn_writers:
+                    await state.idle()
+                    state.take_writer(writer)
+                if not self._store.is_durable or self._status.takes_drawn_writers:
                     return
                 missing = SPARES - await self._store.spares()
                 await self._store.put_spares([await self._writers.take() for _ in range(missing)])
                 self.has_spares = True
             except (Unavailable, Undecided, Corrupt):
-                if holding.error is not None:
+                if state.error is not None:
                     return
                 await asyncio.sleep(wait_s(attempt, self._calls.outside.rng))
                 attempt += 1

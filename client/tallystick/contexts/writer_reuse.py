@@ -29,8 +29,8 @@ from tallystick.errors import Conflict, Reason
 class WriterReuseDetector:
     """Detects reused writer ids of one replica."""
 
-    def __init__(self, holding: ReplicaState, store: Store, supply: WriterIdPool) -> None:
-        self._holding, self._store, self._supply = holding, store, supply
+    def __init__(self, state: ReplicaState, store: Store, supply: WriterIdPool) -> None:
+        self._state, self._store, self._supply = state, store, supply
         self._sent: dict[int, int] = {}
 
     async def sends(self, writer: int) -> None:
@@ -39,17 +39,17 @@ class WriterReuseDetector:
         Raises:
             Unavailable: the store's disk is full or fails.
         """
-        if writer not in self._sent and writer not in self._holding.sent_before:
+        if writer not in self._sent and writer not in self._state.sent_before:
             self._store.begin_sending(writer)
             await self._store.synced()
-        self._sent[writer] = read_state_vector(self._holding.replica.state_vector()).get(writer, 0)
+        self._sent[writer] = read_state_vector(self._state.replica.state_vector()).get(writer, 0)
 
     def find_reused(self, held: Mapping[int, int]) -> frozenset[int]:
         """Return our writer ids that another replica used, given the clocks of a node's document."""
-        holding = self._holding
-        ours = {row.writer for row in holding.outbox.rows if not is_drawn(row.writer)} - holding.sent_before
-        if holding.replica.has_writer:
-            ours.add(holding.replica.writer)
+        state = self._state
+        ours = {row.writer for row in state.outbox.rows if not is_drawn(row.writer)} - state.sent_before
+        if state.replica.has_writer:
+            ours.add(state.replica.writer)
         sent = self._supply.continued | self._sent
         return frozenset(writer for writer in ours if held.get(writer, 0) > sent.get(writer, 0))
 
@@ -63,14 +63,14 @@ class WriterReuseDetector:
         """
         await self._supply.drop()
         kept = await self._store.history()
-        holding = self._holding
-        guilty = (row.first_id or row.id for row in holding.outbox.rows if is_moved or row.writer in reused)
-        first_id = next(guilty, holding.outbox.made_id + 1)
+        state = self._state
+        guilty = (row.first_id or row.id for row in state.outbox.rows if is_moved or row.writer in reused)
+        first_id = next(guilty, state.outbox.made_id + 1)
         known = {row.id for row in kept.rows}
         if any(row.id >= first_id and row.id not in known for row in kept.pending):
             error = Conflict("a copy of this replica wrote with the same writer id", reason=Reason.WRITER_IN_USE)
-            for row in holding.outbox.pop_from(first_id):
-                holding.on_refused(row, error)
+            for row in state.outbox.pop_from(first_id):
+                state.on_refused(row, error)
             return FullResync()
         before = content_with(kept.base, [row.update for row in kept.rows if not (row.is_local and row.id >= first_id)])
         return FullResync(before=before, again_from=first_id)

@@ -118,7 +118,7 @@ class Comparison(Protocol):
         ...
 
 
-class DocumentsSeams(Protocol):
+class LocalDocuments(Protocol):
     """The documents of this node, as replication uses them: the hub."""
 
     async def ask(self, guid: bytes, request: worker_pb2.Request) -> worker_pb2.Response:

@@ -9,6 +9,7 @@ from typing import Final, NoReturn
 
 from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import cluster_pb2
+from tallystick.worker.v1 import worker_pb2
 from tallystick.worker.v1.worker_pb2 import Request
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.contexts.hub.hub import DocumentHub
@@ -24,12 +25,14 @@ from tallystick_node.contexts.services.queries import DocumentQueries
 from tallystick_node.contexts.services.reconciler import ContextReconciler
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.contexts.services.verification import ReplicaVerification
-from tallystick_node.contexts.worker.on_demand import StartedOnDemand
+from tallystick_node.contexts.worker.limits import START_S
 from tallystick_node.core.contexts import ContextChange, ContextEvent
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.grpc_setup import PeerCredentials
 from tallystick_node.peers.identity import LocalNode
 from tallystick_node.peers.servicer import PeerServicer
+
+_POLL_S: Final = 0.01
 
 
 class NoDocuments:
@@ -84,7 +87,7 @@ class ClusterView:
 class ContextRuntime:
     """Assembles the parts of shared contexts and runs their background tasks."""
 
-    def __init__(self, config: NodeConfig, host: Host, decided: ContextRegistry, among: ClusterView) -> None:
+    def __init__(self, config: NodeConfig, host: Host, registry: ContextRegistry, cluster: ClusterView) -> None:
         self._is_held = config.contexts
         self.documents: Documents = NoDocuments()
         if self._is_held:
@@ -92,22 +95,24 @@ class ContextRuntime:
             self.documents = host.open_documents(folder, has_peers=len(config.members) > 1)
             if config.peer_address is None:
                 self.documents = StartedOnDemand(self.documents)
-        node_id, voters = config.node_id, among.voters
+        node_id, voters = config.node_id, cluster.voters
         self._voters = voters
-        self.hub = DocumentHub(self.documents, node_id=node_id, clock=host.clock, unix_ms=among.unix_ms, voters=voters)
-        self.merged = DocumentService(decided, self.hub, among.version)
-        self.observed = CursorChanges(decided, self.merged, self.hub)
-        self.exchange = _make_exchange(self.hub, self.merged.following, self.documents, host, among)
+        self.hub = DocumentHub(
+            self.documents, node_id=node_id, clock=host.clock, unix_ms=cluster.unix_ms, voters=voters
+        )
+        self.merged = DocumentService(registry, self.hub, cluster.version)
+        self.observed = CursorChanges(registry, self.merged, self.hub)
+        self.exchange = _make_exchange(self.hub, self.merged.following, self.documents, host, cluster)
         self.hub.coverage = self.exchange.coverage
         self.hub.on_local(self.exchange.push)
         self.hub.presence.on_local(self.exchange.push_presence)
-        decided.listen(_ReplicationListener(self.exchange))
-        self.verifying = ReplicaVerification(decided, self.exchange.compare, node_id=node_id, voters=voters)
+        registry.listen(_ReplicationListener(self.exchange))
+        self.verifying = ReplicaVerification(registry, self.exchange.compare, node_id=node_id, voters=voters)
         self.compacting = EpochCompaction(
-            decided, DocumentQueries(self.hub), self.exchange.compare, voters, among.version
+            registry, DocumentQueries(self.hub), self.exchange.compare, voters, cluster.version
         )
-        self.maintenance = ContextMaintenance(self.exchange, among.version)
-        self._seals = StaleSealTask(decided, node_id=node_id, leads=among.leads, clock=host.clock)
+        self.maintenance = ContextMaintenance(self.exchange, cluster.version)
+        self._seals = StaleSealTask(registry, node_id=node_id, leads=cluster.leads, clock=host.clock)
 
     def report(self) -> cluster_pb2.ContextsStatus | None:
         """Return the status of the documents; None if this node stores none."""
@@ -197,7 +202,7 @@ class _ReplicationListener:
 
 
 def _make_exchange(
-    hub: DocumentHub, following: ContextReconciler, documents: Documents, host: Host, among: ClusterView
+    hub: DocumentHub, following: ContextReconciler, documents: Documents, host: Host, cluster: ClusterView
 ) -> ContextExchange:
     def epoch_of(guid: bytes) -> int:
         record = following.record(guid)
@@ -210,7 +215,43 @@ def _make_exchange(
     def worker_of() -> int:
         return documents.status.restarts
 
-    around = LinkDependencies(
-        among.local, hub, hub.presence, epoch_of, seal_of, worker_of, following.create_if_missing, host
+    dependencies = LinkDependencies(
+        cluster.local, hub, hub.presence, epoch_of, seal_of, worker_of, following.create_if_missing, host
     )
-    return ContextExchange(around, among.peers, among.credentials)
+    return ContextExchange(dependencies, cluster.peers, cluster.credentials)
+
+
+class StartedOnDemand:
+    """`Documents` whose worker starts with the first request, which waits for it."""
+
+    def __init__(self, documents: Documents) -> None:
+        self._documents = documents
+        self._is_needed = asyncio.Event()
+        self._has_started = False
+        self._order = asyncio.Lock()
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the worker is running."""
+        return self._documents.is_up
+
+    @property
+    def status(self) -> WorkerStatus:
+        """Return the state of the worker."""
+        return self._documents.status if self._is_needed.is_set() else WorkerStatus(is_idle=True)
+
+    async def ask(self, request: worker_pb2.Request, on_early: OnEarly | None = None) -> worker_pb2.Response:
+        """Send a request and return its response. See `DocumentWorker.ask`."""
+        self._is_needed.set()
+        async with self._order:  # requests that wait for the start keep their order
+            for _ in range(0 if self._has_started else round(START_S / _POLL_S)):
+                if self._documents.is_up:
+                    break
+                await asyncio.sleep(_POLL_S)
+            self._has_started = True
+        return await self._documents.ask(request, on_early)
+
+    async def run(self) -> None:
+        """Wait for the first request, then keep the worker running until cancelled. Raises as `Documents.run`."""
+        await self._is_needed.wait()
+        await self._documents.run()

@@ -38,9 +38,8 @@ from tallystick_node.config.parsers import split_address
 from tallystick_node.config.tls_reload import TLSReload
 from tallystick_node.config.values import TLSConfig
 from tallystick_node.contexts import limits
-from tallystick_node.contexts.yjs.connection import close_code, refuse, serve_client
+from tallystick_node.contexts.yjs.connection import RecentRefusals, close_code, refuse, serve_client
 from tallystick_node.contexts.yjs.messages import AwarenessState, BadMessageError
-from tallystick_node.contexts.yjs.refusals import RecentRefusals
 from tallystick_node.contexts.yjs.room import Change, Room, Rooms
 
 log: Final = logging.getLogger(__name__)

@@ -12,7 +12,8 @@ import pytest
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid
 from tallystick.testing import SimCluster
-from tallystick_node.contexts.services import documents
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.versions import Since
 
 
 def schema(*, strict: bool = True, **kinds: str) -> dict[str, JSON]:
@@ -77,7 +78,7 @@ def test_a_contradiction_is_logged(cluster: SimCluster, caplog: pytest.LogCaptur
 
 
 def test_nothing_is_added_before_all_nodes_are_upgraded(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(documents, "UPGRADED_VERSION", 1000)
+    monkeypatch.setattr(Replica, "version", Since.ALWAYS)
 
     async def scenario(_: SimCluster) -> None:
         async with cluster.connect() as client:

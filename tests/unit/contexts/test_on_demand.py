@@ -6,7 +6,7 @@ import asyncio
 
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.interfaces import OnEarly, WorkerStatus
-from tallystick_node.contexts.worker.on_demand import StartedOnDemand
+from tallystick_node.contexts.runtime import StartedOnDemand
 
 
 class SlowWorker:

@@ -6,7 +6,7 @@ from tallystick.contexts.views.counter import CounterView
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
 from tallystick.contexts.views.register import RegisterView
-from tallystick.contexts.views.replica_access import ReplicaAccess
+from tallystick.contexts.views.root import ReplicaAccess
 from tallystick.contexts.views.set import Element, SetView
 from tallystick.contexts.views.text import TextView
 from tallystick.contexts.views.text_anchor import TextAnchor

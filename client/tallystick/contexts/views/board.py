@@ -15,8 +15,7 @@ from typing import Final, cast
 from tallystick._rpc.repeating import if_undecided
 from tallystick.contexts.views.claims import Claim, ClaimInfo, Claims, check_task
 from tallystick.contexts.views.kinds import ADDED, REMOVED, Kind, board_tasks, task_of
-from tallystick.contexts.views.replica_access import ReplicaAccess
-from tallystick.contexts.views.root import MapRoot, View, read_items
+from tallystick.contexts.views.root import MapRoot, ReplicaAccess, View, read_items
 from tallystick.contexts.views.values import Value, ValueLike, check_key, child, normalise, read_value
 
 OPEN: Final = "open"

@@ -17,17 +17,16 @@ invisible to those who use the right type. Therefore:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import ClassVar, Final, Generic, TypeAlias, cast
+from contextlib import AbstractContextManager, contextmanager
+from typing import ClassVar, Final, Generic, Protocol, TypeAlias, cast
 
 import orjson
 import pycrdt
 
+from tallystick._model.json import JSON
 from tallystick.contexts import typed_document
-from tallystick.contexts.key_index import GroupOf, KeyIndex
-from tallystick.contexts.typed_document import RootT, SharedType, holds_characters, peek_root
+from tallystick.contexts.typed_document import GroupOf, KeyIndex, RootT, SharedType, holds_characters, peek_root
 from tallystick.contexts.views.kinds import RESERVED, Kind, kinds_of, needs_exact_read, root_key
-from tallystick.contexts.views.replica_access import Document, ReplicaAccess
 from tallystick.contexts.views.values import Value, read_value
 from tallystick.errors import Invalid, Reason
 
@@ -56,6 +55,49 @@ TYPES: Final[Mapping[Kind, RootType]] = {
     Kind.BOARD: pycrdt.Map,
 }
 """The pycrdt type of each kind."""
+
+Document: TypeAlias = "pycrdt.Doc[SharedType]"
+
+
+class ReplicaAccess(Protocol):
+    """The parts of a context that views use."""
+
+    @property
+    def doc(self) -> Document:
+        """The current document of the replica."""
+        ...
+
+    @property
+    def writer(self) -> int:
+        """Writer id of the replica. No other replica uses it.
+
+        Raises:
+            Unavailable: there is no id yet, and no node is reachable to assign one.
+        """
+        ...
+
+    @property
+    def actor(self) -> str:
+        """Name under which the edits are recorded."""
+        ...
+
+    @property
+    def schema(self) -> JSON:
+        """Schema given when the context was created: `{"roots": {name: {"type": ...}}, "strict": ...}`, or None."""
+        ...
+
+    def transaction(self, cause: str = "") -> AbstractContextManager[object]:
+        """Group edits into one update. A nested transaction is part of the outer one.
+
+        Raises:
+            Unavailable: there is no writer id, and no node is reachable to assign one.
+            Overloaded: too many edits wait for a majority.
+        """
+        ...
+
+    def unix_ms(self) -> int:
+        """Return this machine's time in milliseconds since 1970."""
+        ...
 
 
 def check_root_name(name: str) -> None:

@@ -17,8 +17,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from tallystick.contexts.views.kinds import Kind
-from tallystick.contexts.views.replica_access import ReplicaAccess
-from tallystick.contexts.views.root import TextRoot, View
+from tallystick.contexts.views.root import ReplicaAccess, TextRoot, View
 from tallystick.contexts.views.text_anchor import TextAnchor, TextAnchors
 from tallystick.contexts.views.text_edits import TextEdit, text_edits
 from tallystick.contexts.views.values import Value, ValueLike, check_key, check_text, child, normalise, read_value

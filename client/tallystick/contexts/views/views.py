@@ -16,9 +16,10 @@ from tallystick.contexts.views.kinds import RESERVED, to_plain
 from tallystick.contexts.views.list import ListView
 from tallystick.contexts.views.map import MapView
 from tallystick.contexts.views.register import RegisterView
-from tallystick.contexts.views.replica_access import Document, ReplicaAccess
 from tallystick.contexts.views.root import (
     TYPES,
+    Document,
+    ReplicaAccess,
     RootType,
     has_characters,
     infer_type,

@@ -74,9 +74,9 @@ class _Pieces:
 class BlameQuery:
     """Answers blame requests from the documents of a cache."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache, layouts: LayoutCache) -> None:
-        self._rows = rows
-        self._library = library
+    def __init__(self, database: DocumentDatabase, cache: DocumentCache, layouts: LayoutCache) -> None:
+        self._database = database
+        self._cache = cache
         self._layouts = layouts
         self._unfinished: _Pieces | None = None
 
@@ -88,7 +88,7 @@ class BlameQuery:
                 INVALID_REQUEST, no page starts at the given position. RowDamaged, CrdtError; and as
                 `DocumentCache.open`.
         """
-        loaded = self._library.open(ContextId.of(asked.id))
+        loaded = self._cache.open(ContextId.of(asked.id))
         layout = self._layouts.of(loaded)
         if layout is None:
             raise Invalid(
@@ -102,7 +102,7 @@ class BlameQuery:
             every = call_pycrdt(_Pieces, loaded.crdt, layout, asked.root)
         pieces, following = call_pycrdt(_read_pieces, loaded.crdt, every, _place_of(asked.after))
         ends = [Id(piece.at.writer, piece.at.clock + max(0, _units(piece.characters) - 1)) for piece in pieces]
-        authors = EditAuthors(self._rows, loaded.row, chain((piece.at for piece in pieces), ends))
+        authors = EditAuthors(self._database, loaded.row, chain((piece.at for piece in pieces), ends))
         lines = list(islice(_lines(pieces, authors), own.BLAME_LINES + 1))
         if len(lines) > own.BLAME_LINES:
             following = lines.pop()[0]

@@ -23,10 +23,10 @@ _LAST_NIBBLE = 15
 class Comparer:
     """Answers comparisons from a document cache and the digests of its ranges."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache, sums: DigestRanges) -> None:
-        self._rows = rows
-        self._library = library
-        self._sums = sums
+    def __init__(self, database: DocumentDatabase, cache: DocumentCache, digests: DigestRanges) -> None:
+        self._database = database
+        self._cache = cache
+        self._digests = digests
 
     def compare(self, request: peer_pb2.CompareContextsRequest) -> peer_pb2.CompareContextsReply:
         """Return digests of ranges, a list of documents, or one document.
@@ -45,22 +45,22 @@ class Comparer:
                 f"at most {own.PREFIXES} prefixes of at most {NIBBLES} nibbles are allowed",
                 reason=Reason.INVALID_REQUEST,
             )
-        self._library.update_digests()
+        self._cache.update_digests()
         if request.list:
             return self._list_documents(prefixes, request.after_guid)
         reply = peer_pb2.CompareContextsReply()
         for prefix in prefixes:
             if len(prefix) < NIBBLES:
-                for part, digest, documents in self._sums.below(prefix):
+                for part, digest, documents in self._digests.below(prefix):
                     reply.ranges.add(prefix=part, digest=digest, documents=documents)
         return reply
 
     def _compare_document(self, guid: bytes) -> peer_pb2.CompareContextsReply:
-        loaded = self._library.find(guid)
+        loaded = self._cache.find(guid)
         reply = peer_pb2.CompareContextsReply()
         if loaded is not None:
             digest = loaded.take_digest()
-            self._sums.set_digest(guid, digest)
+            self._digests.set_digest(guid, digest)
             content = hashlib.sha256(render(loaded.crdt)).digest()
             reply.documents.add(id=loaded.id.to_proto(), digest=digest, content_digest=content)
         return reply
@@ -68,7 +68,7 @@ class Comparer:
     def _list_documents(self, prefixes: list[bytes], after_guid: bytes) -> peer_pb2.CompareContextsReply:
         found: dict[ContextId, bytes] = {}
         for prefix in prefixes:
-            some = self._rows.in_buckets(*span(prefix), after_guid, own.DOCUMENTS_PAGE + 1)
+            some = self._database.in_buckets(*span(prefix), after_guid, own.DOCUMENTS_PAGE + 1)
             found.update((document, self._digest_of(document, stored)) for document, stored in some)
         reply = peer_pb2.CompareContextsReply(more=len(found) > own.DOCUMENTS_PAGE)
         for document in sorted(found)[: own.DOCUMENTS_PAGE]:
@@ -76,5 +76,5 @@ class Comparer:
         return reply
 
     def _digest_of(self, document: ContextId, stored: bytes | None) -> bytes:
-        loaded = self._library.peek(document.guid)
+        loaded = self._cache.peek(document.guid)
         return (loaded.row.digest if loaded is not None else stored) or b""

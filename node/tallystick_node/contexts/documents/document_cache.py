@@ -107,20 +107,20 @@ class DocumentCache:
 
     Args:
         rows: the database.
-        sums: digests by range; updated when documents change.
+        range_digests: digests by range; updated when documents change.
         loaded_bytes, loaded_documents: limits of the cache.
     """
 
     def __init__(
         self,
-        rows: DocumentDatabase,
-        sums: DigestRanges,
+        database: DocumentDatabase,
+        range_digests: DigestRanges,
         *,
         loaded_bytes: int = limits.LOADED_BYTES,
         loaded_documents: int = limits.LOADED_DOCUMENTS,
     ) -> None:
-        self._rows = rows
-        self._sums = sums
+        self._database = database
+        self._range_digests = range_digests
         self._loaded_bytes = loaded_bytes
         self._loaded_documents = loaded_documents
         self._loaded: OrderedDict[bytes, LoadedDocument] = OrderedDict()
@@ -155,7 +155,7 @@ class DocumentCache:
             self._loaded.move_to_end(guid)
             return loaded
         try:
-            row = self._rows.document(guid)
+            row = self._database.document(guid)
             if row is None:
                 return None
             loaded = self._load(row)
@@ -170,7 +170,7 @@ class DocumentCache:
 
     def create(self, document: ContextId, number: int) -> LoadedDocument:
         """Create a document whose update log starts after `number`; the guid must not be stored."""
-        loaded = LoadedDocument(self._rows.insert_document(document, number), Crdt(), {})
+        loaded = LoadedDocument(self._database.insert_document(document, number), Crdt(), {})
         self._loaded[document.guid] = loaded
         self.mark_changed(loaded)
         return loaded
@@ -178,14 +178,14 @@ class DocumentCache:
     def insert_row(self, loaded: LoadedDocument) -> None:
         """Create the document's row, if it has none yet."""
         if loaded.row.life == _UNBORN:
-            loaded.row = self._rows.insert_document(loaded.id, self._rows.floor())
+            loaded.row = self._database.insert_document(loaded.id, self._database.floor())
             loaded.state_number = loaded.row.base_number
             self._loaded[loaded.id.guid] = loaded
         self.mark_changed(loaded)
 
     def mark_changed(self, loaded: LoadedDocument) -> None:
         """Mark a document as changed in this batch."""
-        self._sums.mark_stale(loaded.id.guid, loaded.row.digest)
+        self._range_digests.mark_stale(loaded.id.guid, loaded.row.digest)
         loaded.row.digest = None
         loaded.is_changed = True
         self._touched[loaded.id.guid] = None
@@ -197,22 +197,24 @@ class DocumentCache:
             return
         loaded.crdt.close()
         if loaded.is_changed:
-            self._sums.mark_stale(guid, loaded.row.digest)
+            self._range_digests.mark_stale(guid, loaded.row.digest)
             loaded.row.digest = None
-            self._rows.save(loaded.row)
+            self._database.save(loaded.row)
 
     def delete(self, guid: bytes) -> bool:
         """Delete a stored document, and return whether there was one. Its numbers are not used again."""
         loaded = self._loaded.pop(guid, None)
         if loaded is not None:
             loaded.crdt.close()
-        remains = self._rows.remains(guid)
+        remains = self._database.remains(guid)
         if remains is None:
             return False
         life, digest = remains
-        self._sums.mark_stale(guid, loaded.row.digest if loaded is not None else digest)
-        self._rows.raise_floor(max(loaded.row.number if loaded is not None else 0, self._rows.last_number(guid)))
-        self._rows.end(life)
+        self._range_digests.mark_stale(guid, loaded.row.digest if loaded is not None else digest)
+        self._database.raise_floor(
+            max(loaded.row.number if loaded is not None else 0, self._database.last_number(guid))
+        )
+        self._database.end(life)
         self._touched[guid] = None
         return True
 
@@ -225,7 +227,7 @@ class DocumentCache:
     def save(self) -> None:
         """Save the rows of changed documents. Raises DiskFullError."""
         for loaded in self.changed_documents():
-            self._rows.save(loaded.row)
+            self._database.save(loaded.row)
             loaded.is_changed = False
 
     def shrink(self) -> dict[bytes, bytes | None]:
@@ -236,22 +238,22 @@ class DocumentCache:
             guid, loaded = self._loaded.popitem(last=False)
             total -= loaded.size_bytes + _OVERHEAD_BYTES
             with contextlib.suppress(CrdtError):  # the digest stays stale
-                self._sums.set_digest(guid, loaded.take_digest())
+                self._range_digests.set_digest(guid, loaded.take_digest())
             if loaded.is_changed:
                 gone[guid] = loaded.row.digest
-                self._rows.save(loaded.row)
+                self._database.save(loaded.row)
             loaded.crdt.close()
         return gone
 
     def update_digests(self) -> None:
         """Compute all stale digests, except those of damaged documents."""
-        for guid in self._sums.stale:
+        for guid in self._range_digests.stale:
             try:
                 loaded = self.find(guid)
                 if loaded is None:
-                    self._sums.drop(guid)
+                    self._range_digests.drop(guid)
                 else:
-                    self._sums.set_digest(guid, loaded.take_digest())
+                    self._range_digests.set_digest(guid, loaded.take_digest())
             except (Unavailable, CrdtError):
                 continue
 
@@ -273,21 +275,23 @@ class DocumentCache:
         """Return a copy of the document as it was at a number in its history. Raises RowDamaged, CrdtError."""
         crdt = Crdt()
         after = row.base_number
-        if (found := self._rows.state(row.life, number)) is not None:
+        if (found := self._database.state(row.life, number)) is not None:
             after = found[0]
             crdt.apply_all((found[1],))
-        crdt.apply_all(entry.data for entry in self._rows.entries(row.life, after, number) if entry.data is not None)
+        crdt.apply_all(
+            entry.data for entry in self._database.entries(row.life, after, number) if entry.data is not None
+        )
         return crdt
 
     def _load(self, row: DocumentRow) -> LoadedDocument:
         crdt = Crdt()
         loaded = LoadedDocument(row, crdt, {})
-        found = self._rows.state(row.life, LAST_NUMBER)
+        found = self._database.state(row.life, LAST_NUMBER)
         if found is not None:
             loaded.state_number, loaded.state_bytes = found[0], len(found[1])
             crdt.apply_all((found[1],))
         expected = loaded.state_number
-        for entry in self._rows.entries(row.life, loaded.state_number, LAST_NUMBER):
+        for entry in self._database.entries(row.life, loaded.state_number, LAST_NUMBER):
             expected += 1
             if entry.number != expected:
                 raise RowDamagedError

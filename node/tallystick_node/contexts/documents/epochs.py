@@ -45,9 +45,11 @@ from tallystick_node.contexts.updates.validation import UpdateSender, validate_u
 class Epochs:
     """Starts epochs of the documents in a cache."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache, merger: UpdateMerger, late: LateUpdates) -> None:
-        self._rows = rows
-        self._library = library
+    def __init__(
+        self, database: DocumentDatabase, cache: DocumentCache, merger: UpdateMerger, late: LateUpdates
+    ) -> None:
+        self._database = database
+        self._cache = cache
         self._merger = merger
         self._late = late
 
@@ -63,7 +65,7 @@ class Epochs:
             Invalid: INVALID_VALUE, a list cannot be read.
             CrdtError: pycrdt failed.
         """
-        loaded = self._library.open(document)
+        loaded = self._cache.open(document)
         check_readable(loaded.crdt)
         made, digest = (_renumber(loaded.crdt) if may_renumber else None) or _copy(loaded.crdt)
         call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest, is_exact=is_exact)
@@ -85,7 +87,7 @@ class Epochs:
         if before is not None and before.id.epoch > document.epoch:
             return worker_pb2.Done()
         if before is None or before.id.epoch == document.epoch:
-            loaded = before or self._library.open(document)
+            loaded = before or self._cache.open(document)
             if start.base:
                 merged = self._merger.merge(loaded, start.base, UpdateSender.SEED, edit, start.now_unix_ms)
                 return worker_pb2.Done(changed=merged.is_novel)
@@ -101,13 +103,13 @@ class Epochs:
         is_next = ended == document.epoch - 1
         beyond = SplitDocument(b"", b"", (), is_start_beyond=True)
         if is_next:
-            beyond = split_at_seal(self._rows, before, sealed, start.node_id)
-        aside = kept_aside.describe_own(self._rows, before, start.node_id) if is_exact and not is_next else []
-        if is_exact and beyond.is_start_beyond and (state := kept_aside.history_start(self._rows, before)):
+            beyond = split_at_seal(self._database, before, sealed, start.node_id)
+        aside = kept_aside.describe_own(self._database, before, start.node_id) if is_exact and not is_next else []
+        if is_exact and beyond.is_start_beyond and (state := kept_aside.history_start(self._database, before)):
             aside = [*kept_aside.describe_differences(start.base, state), *aside]
-        self._library.delete(document.guid)
-        loaded = self._library.create(document, before.row.number)
-        self._rows.put_epoch(loaded.row.life, beyond.old_state, start.base)
+        self._cache.delete(document.guid)
+        loaded = self._cache.create(document, before.row.number)
+        self._database.put_epoch(loaded.row.life, beyond.old_state, start.base)
         edit = context_pb2.Edit(writer=BASE_WRITER)
         self._merger.merge(loaded, start.base, UpdateSender.SEED, edit, start.now_unix_ms)
         done = worker_pb2.Done(changed=True)
@@ -120,7 +122,7 @@ class Epochs:
         for late in aside:
             late.epoch = ended
         if aside:
-            self._rows.add_late_edits(document.guid, aside, LATE_EDITS_KEPT)
+            self._database.add_late_edits(document.guid, aside, LATE_EDITS_KEPT)
         done.kept_aside = len(aside)
         return done
 
@@ -134,13 +136,13 @@ class Epochs:
             old.close()
         encoded = None if deletes is None else deletions.encode(deletes)
         ended = ContextId(document.guid, document.epoch - 1)
-        self._rows.put_seal(ended, state_vectors.encode(sealed.vector), encoded, SEALS_KEPT)
+        self._database.put_seal(ended, state_vectors.encode(sealed.vector), encoded, SEALS_KEPT)
 
     def _find_or_delete(self, guid: bytes) -> LoadedDocument | None:
         try:
-            return self._library.find(guid)
+            return self._cache.find(guid)
         except Unavailable:  # the new epoch is complete without the damaged document
-            self._library.delete(guid)
+            self._cache.delete(guid)
             return None
 
     def _carry_own(
@@ -177,7 +179,7 @@ class Epochs:
         """Convert an update as if its author sent it now; None if it needs others' edits or cannot be converted."""
         if late.edit is None or not late.edit.writer:
             return None
-        loaded = self._library.open(ContextId.of(start.id))
+        loaded = self._cache.open(ContextId.of(start.id))
         rest = (late.edit, start.now_unix_ms, start.schema)
         try:
             if is_exact:
@@ -198,7 +200,7 @@ class Epochs:
         update = replay(old, mirror, left)
         edit = context_pb2.Edit(writer=start.writer, cause="carried over", time_unix_ms=start.now_unix_ms)
         merged = self._merger.merge(
-            self._library.open(ContextId.of(start.id)), update, UpdateSender.CLIENT, edit, start.now_unix_ms,
+            self._cache.open(ContextId.of(start.id)), update, UpdateSender.CLIENT, edit, start.now_unix_ms,
             schema=start.schema, may_clash=True,
         )  # fmt: skip
         merged.update = update

@@ -42,16 +42,16 @@ def describe(
         yield from _entries(updates[index].edit or context_pb2.Edit(), found[index].changes)
 
 
-def describe_own(rows: DocumentDatabase, before: LoadedDocument, node_id: str) -> list[context_pb2.LateEdit]:
+def describe_own(database: DocumentDatabase, before: LoadedDocument, node_id: str) -> list[context_pb2.LateEdit]:
     """Return all edits of this node's clients, for a document of which it is unknown what the other nodes got."""
     row = before.row
     log = [
         UpdateAfterSeal(entry.data, entry.to_edit())
-        for entry in rows.entries(row.life, row.base_number, row.number)
+        for entry in database.entries(row.life, row.base_number, row.number)
         if entry.data is not None
     ]
     own = [index for index, late in enumerate(log) if late.edit is not None and late.edit.node_id == node_id]
-    return list(describe(history_start(rows, before), log, own)) if own else []
+    return list(describe(history_start(database, before), log, own)) if own else []
 
 
 def describe_differences(base: bytes, state: bytes) -> list[context_pb2.LateEdit]:
@@ -67,9 +67,9 @@ def describe_differences(base: bytes, state: bytes) -> list[context_pb2.LateEdit
     return list(_entries(context_pb2.Edit(cause=_WITHOUT_HISTORY), changes))
 
 
-def history_start(rows: DocumentDatabase, loaded: LoadedDocument) -> bytes:
+def history_start(database: DocumentDatabase, loaded: LoadedDocument) -> bytes:
     """Return the state with which the history of a document starts; empty if nothing was dropped from it."""
-    found = rows.state(loaded.row.life, loaded.row.base_number)
+    found = database.state(loaded.row.life, loaded.row.base_number)
     return b"" if found is None else found[1]
 
 

@@ -106,10 +106,10 @@ class LateUpdates:
     """Converts late updates for the documents in a cache. The converter of the last one stays in memory."""
 
     def __init__(
-        self, rows: DocumentDatabase, library: DocumentCache, merger: UpdateMerger, clock: Callable[[], float]
+        self, database: DocumentDatabase, cache: DocumentCache, merger: UpdateMerger, clock: Callable[[], float]
     ) -> None:
-        self._rows = rows
-        self._library = library
+        self._database = database
+        self._cache = cache
         self._merger = merger
         self._clock = clock
         self._last: _Converter | None = None
@@ -148,11 +148,11 @@ class LateUpdates:
 
     def _can_renumber(self, loaded: LoadedDocument, writer: int) -> bool:
         row = (loaded.id, loaded.row.life)
-        if self._unable == row or self._rows.turns(loaded.row.life, writer) >= CARRIED_UPDATES:
+        if self._unable == row or self._database.turns(loaded.row.life, writer) >= CARRIED_UPDATES:
             return False
         if self._last is not None and self._last.row == row:
             return isinstance(self._last.method, _Renumbered)
-        old_state, base = self._rows.epoch(loaded.row.life) or (b"", b"")
+        old_state, base = self._database.epoch(loaded.row.life) or (b"", b"")
         if old_state and sealed_of(base).renumbering is not None:
             with contextlib.suppress(Unavailable):
                 self._last = self._converter(loaded, writer)
@@ -174,11 +174,11 @@ class LateUpdates:
         return has_deletes and state_vectors.includes(sealed.vector, ends)
 
     def _seal_of(self, loaded: LoadedDocument, epoch: int) -> Sealed | None:
-        stored = self._rows.seal(ContextId(loaded.id.guid, epoch))
+        stored = self._database.seal(ContextId(loaded.id.guid, epoch))
         if stored is not None:
             vector, deletes = stored
             return Sealed(state_vectors.decode(vector), None if deletes is None else deletions.decode(deletes), None)
-        started = self._rows.epoch(loaded.row.life) if epoch == loaded.id.epoch - 1 else None
+        started = self._database.epoch(loaded.row.life) if epoch == loaded.id.epoch - 1 else None
         return None if started is None else sealed_of(started[1])
 
     def merge(
@@ -227,27 +227,27 @@ class LateUpdates:
             merged.update = merged.update or made.update
         if made.is_needed:
             converter.turns[writer] += 1
-            self._library.mark_changed(loaded)
-            self._rows.carry(loaded.row.life, writer, converter.turns[writer], update, made.update)
+            self._cache.mark_changed(loaded)
+            self._database.carry(loaded.row.life, writer, converter.turns[writer], update, made.update)
         self._last = converter
         return merged
 
     def _converter(self, loaded: LoadedDocument, writer: int) -> _Converter:
         """Return a converter that has seen exactly the stored updates of a writer: a batch may be rolled back."""
         life = loaded.row.life
-        turns = self._rows.turns(life, writer)
+        turns = self._database.turns(life, writer)
         last = self._last if self._last is not None and self._last.row == (loaded.id, life) else None
         if last is not None and last.turns.get(writer) == turns:
             return last
         self._last = None
         if last is None or writer in last.turns or isinstance(last.method, _Replayed):
             last = _Converter((loaded.id, life), self._method(life, writer), {})
-        last.method.load(writer, self._rows.carried(life, writer))
+        last.method.load(writer, self._database.carried(life, writer))
         last.turns[writer] = turns
         return last
 
     def _method(self, life: int, writer: int) -> _Renumbered | _Replayed:
-        old_state, base = self._rows.epoch(life) or (b"", b"")
+        old_state, base = self._database.epoch(life) or (b"", b"")
         if old_state:
             digest = sealed_of(base).renumbering
             if digest is None:

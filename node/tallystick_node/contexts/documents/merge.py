@@ -17,22 +17,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from tallystick.errors import Invalid, QuotaExceeded, Reason
+from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import limits as own
-from tallystick_node.contexts.documents import yjs_updates
-from tallystick_node.contexts.documents.crdt import CrdtError
+from tallystick_node.contexts.documents.crdt import CrdtError, call_pycrdt
 from tallystick_node.contexts.documents.database import LAST_NUMBER, DocumentDatabase
 from tallystick_node.contexts.documents.document_cache import DocumentCache, LoadedDocument, stop_for_damage
 from tallystick_node.contexts.documents.overlaps import OverlapFinder
 from tallystick_node.contexts.documents.schema_checks import Schemas
+from tallystick_node.contexts.documents.seal import seal_in
 from tallystick_node.contexts.updates import delete_sets as deletions
 from tallystick_node.contexts.updates import state_vectors
-from tallystick_node.contexts.updates.decode import decode
-from tallystick_node.contexts.updates.positions import ElementPositions
+from tallystick_node.contexts.updates.decode import Update, decode
+from tallystick_node.contexts.updates.layout import Layout
+from tallystick_node.contexts.updates.positions import ElementPositions, SurrogatePairs
+from tallystick_node.contexts.updates.split_pairs import replace_pairs
 from tallystick_node.contexts.updates.validation import UpdateLimits, UpdateSender, ValidatedUpdate, validate_update
+from tallystick_node.core.contexts import FIRST_EPOCH
 
 ORIGINS: Final[Mapping[worker_pb2.Origin.ValueType, UpdateSender]] = {
     worker_pb2.ORIGIN_CLIENT: UpdateSender.CLIENT,
@@ -55,10 +58,10 @@ _NO_DELETES: Final = b"\x00"
 class UpdateMerger:
     """Merges updates into documents of a cache."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache) -> None:
-        self._rows = rows
-        self._library = library
-        self.overlaps = OverlapFinder(rows)
+    def __init__(self, database: DocumentDatabase, cache: DocumentCache) -> None:
+        self._database = database
+        self._cache = cache
+        self.overlaps = OverlapFinder(database)
         self.schemas = Schemas()
 
     def merge(
@@ -127,7 +130,7 @@ class UpdateMerger:
                 number=loaded.row.number, state_vector=loaded.crdt.state_vector(), web_writers=claims
             )
         taken = self._encode_new_part(loaded, known) if admitted.repeats and origin in _BOUND else update
-        self._library.insert_row(loaded)
+        self._cache.insert_row(loaded)
         if checked is not None and not edits:
             del edit.flags[:]
             edit.flags.extend(self.schemas.flags(schema, loaded.row.life, loaded.row.number + 1, loaded.crdt, checked))
@@ -150,8 +153,8 @@ class UpdateMerger:
         self, loaded: LoadedDocument, admitted: ValidatedUpdate, edit: context_pb2.Edit, now_unix_ms: int
     ) -> worker_pb2.Merged | None:
         """Check the update of a Yjs client. If it needs an edit of the node before it, merge that one instead."""
-        yjs_updates.check_epoch(loaded, admitted.update)
-        update = b"" if admitted.lacks else yjs_updates.preparation(loaded, admitted.update)
+        _check_yjs_epoch(loaded, admitted.update)
+        update = b"" if admitted.lacks else _surrogate_pair_edit(loaded, admitted.update)
         if not update:
             return None
         merged = self.merge(loaded, update, UpdateSender.PEER, edit, now_unix_ms)
@@ -177,7 +180,7 @@ class UpdateMerger:
         row = loaded.row
         if writer not in loaded.vector:
             return ""
-        entries = self._rows.entries(
+        entries = self._database.entries(
             row.life, row.base_number, row.number, limit=own.EDITS_BY_WRITER, newest_first=True
         )
         edits = (entry.to_edit() for entry in entries)
@@ -190,7 +193,7 @@ class UpdateMerger:
         try:
             return loaded.crdt.encode(state_vectors.encode(known))
         except CrdtError as error:
-            self._library.drop(loaded.id.guid)
+            self._cache.drop(loaded.id.guid)
             raise Invalid(f"pycrdt refuses the update: {error}", reason=Reason.MALFORMED_UPDATE) from error
 
     def _check_quota(self, loaded: LoadedDocument, update: bytes, origin: UpdateSender) -> None:
@@ -210,7 +213,7 @@ class UpdateMerger:
             if len(admitted.after) <= own.CHECKED_WRITERS or (deleted is None and admitted.written):
                 loaded.crdt.check_vector(admitted.after)
         except CrdtError as error:
-            self._library.drop(loaded.id.guid)
+            self._cache.drop(loaded.id.guid)
             raise Invalid(f"pycrdt refuses the update: {error}", reason=Reason.MALFORMED_UPDATE) from error
         if loaded.pairs is not None:
             loaded.pairs.add(admitted.update, loaded.vector)
@@ -236,7 +239,7 @@ class UpdateMerger:
             row.number += 1
             other.merged_unix_ms = row.merged_unix_ms
             other.ClearField("number")
-            self._rows.add(row.life, row.number, other, update if other is found[-1] else None)
+            self._database.add(row.life, row.number, other, update if other is found[-1] else None)
         row.log_bytes += len(update)
         loaded.tail_updates += 1
         loaded.tail_bytes += len(update)
@@ -247,7 +250,7 @@ class UpdateMerger:
 
     def _recent_deletions(self, loaded: LoadedDocument) -> Iterable[tuple[object, ...]]:
         row = loaded.row
-        entries = self._rows.entries(
+        entries = self._database.entries(
             row.life, row.base_number, row.number, limit=own.DELETING_EDITS_COMPARED, newest_first=True
         )
         for entry in entries:
@@ -262,10 +265,10 @@ class UpdateMerger:
             loaded.crdt.check_vector(loaded.vector)
             state = loaded.crdt.encode()
         except CrdtError as error:
-            self._library.drop(loaded.id.guid)
+            self._cache.drop(loaded.id.guid)
             raise stop_for_damage(loaded.id.guid) from error
-        self._rows.put_state(row.life, row.number, state)
-        self._rows.drop_states(row.life, row.base_number, row.number)
+        self._database.put_state(row.life, row.number, state)
+        self._database.drop_states(row.life, row.base_number, row.number)
         loaded.state_number, loaded.state_bytes = row.number, len(state)
         loaded.tail_updates = loaded.tail_bytes = 0
 
@@ -377,3 +380,35 @@ def _positions_of(loaded: LoadedDocument) -> ElementPositions | None:
     except (Invalid, CrdtError):
         return None
     return places
+
+
+# Checks that only updates of Yjs clients need: these clients know nothing of epochs, and count UTF-16 units.
+
+
+def _check_yjs_epoch(loaded: LoadedDocument, update: Update) -> None:
+    """Raise Conflict (EPOCH_CONFLICT) if an update brings edits of the previous epoch: they would be there twice."""
+    if loaded.id.epoch == FIRST_EPOCH:
+        return
+    new = [writer for writer in update.ranges if writer not in loaded.vector]
+    if new and not call_pycrdt(seal_in, loaded.crdt).vector.keys().isdisjoint(new):
+        raise Conflict(f"the context is now in epoch {loaded.id.epoch}; open it again", reason=Reason.EPOCH_CONFLICT)
+
+
+def _surrogate_pair_edit(loaded: LoadedDocument, update: Update) -> bytes:
+    """Return the edit that must be merged before an update which splits surrogate pairs; empty for other updates.
+
+    Raises:
+        Invalid: MALFORMED_UPDATE, it splits a pair that it inserts itself, which no Yjs document does.
+        CrdtError: pycrdt failed.
+    """
+    if loaded.pairs is None:
+        whole = decode(loaded.crdt.encode())
+        loaded.pairs, loaded.places = SurrogatePairs(), None  # positions would refuse pairs that are deleted by now
+        loaded.pairs.add(whole, {})
+    halves = loaded.pairs.take_split(update, loaded.vector)
+    if not halves:
+        loaded.pairs.check(update, loaded.vector)
+        return b""
+    loaded.places = None
+    deletes = deletions.merge(loaded.crdt.deletes(), update.deletes)
+    return replace_pairs(Layout(loaded.crdt.encode()), halves, deletes, loaded.vector)

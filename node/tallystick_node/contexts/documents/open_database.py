@@ -91,7 +91,7 @@ def _open_rows(folder: Path, random_bytes: Callable[[int], bytes]) -> tuple[Docu
     rows = DocumentDatabase(folder)
     opened = False
     try:
-        sums = DigestRanges(rows.each_digest())
+        digests = DigestRanges(rows.each_digest())
         if (folder / _DAMAGED_NAME).exists() and not rows.floor():
             rows.raise_floor(_FLOOR + int.from_bytes(random_bytes(_FLOOR_BYTES), "big"))
             rows.commit()
@@ -100,7 +100,7 @@ def _open_rows(folder: Path, random_bytes: Callable[[int], bytes]) -> tuple[Docu
     finally:
         if not opened:
             rows.close()
-    return rows, sums, name
+    return rows, digests, name
 
 
 def mark(folder: Path) -> None:

@@ -34,13 +34,13 @@ from tallystick_node.contexts.updates.state_vectors import StateVector
 class EditAuthors:
     """Authors of element ids, found in the newest `EDITS_LOOKED_AT` edits of the update log."""
 
-    def __init__(self, rows: DocumentDatabase, row: DocumentRow, ids: Iterable[Id]) -> None:
+    def __init__(self, database: DocumentDatabase, row: DocumentRow, ids: Iterable[Id]) -> None:
         """Search the update log, newest edits first. Raises RowDamaged."""
         lowest: dict[int, int] = {}
         for writer, clock in ids:
             lowest[writer] = min(clock, lowest.get(writer, clock))
         found: dict[int, list[context_pb2.Edit]] = {}
-        entries = rows.entries(row.life, row.base_number, row.number, limit=own.EDITS_LOOKED_AT, newest_first=True)
+        entries = database.entries(row.life, row.base_number, row.number, limit=own.EDITS_LOOKED_AT, newest_first=True)
         left = set(lowest)
         while left and (entry := next(entries, None)) is not None:
             edit = entry.to_edit()
@@ -111,8 +111,8 @@ class _Remembered:
 class OverlapFinder:
     """Finds overlaps of merged edits and stores them."""
 
-    def __init__(self, rows: DocumentDatabase) -> None:
-        self._rows = rows
+    def __init__(self, database: DocumentDatabase) -> None:
+        self._database = database
         self._documents: OrderedDict[int, _Remembered] = OrderedDict()
 
     def compare_update(
@@ -139,14 +139,14 @@ class OverlapFinder:
         for turn, overlap in enumerate(remembered.merge(update, known, row.number, author, places)[:FOUND]):
             first, second = overlap.first, overlap.second
             ids = (0, 0) if second is None else (second.struct.writer, second.struct.clock)
-            self._rows.add_overlap(
+            self._database.add_overlap(
                 row.life,
                 turn,
                 OverlapRow(row.number, overlap.kind.value, first.number, first.struct.writer, first.struct.clock, *ids),
             )
             remembered.found += 1
         if remembered.found > own.OVERLAPS_TRIMMED:
-            self._rows.remove_old_overlaps(row.life, own.OVERLAPS)
+            self._database.remove_old_overlaps(row.life, own.OVERLAPS)
             remembered.found = 0
 
     def clear(self) -> None:
@@ -157,16 +157,16 @@ class OverlapFinder:
 class Overlaps:
     """Lists the stored overlaps of a document."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache, layouts: LayoutCache) -> None:
-        self._rows = rows
-        self._library = library
+    def __init__(self, database: DocumentDatabase, cache: DocumentCache, layouts: LayoutCache) -> None:
+        self._database = database
+        self._cache = cache
         self._layouts = layouts
 
     def list_overlaps(self, asked: worker_pb2.Overlaps) -> context_pb2.ListOverlapsResponse:
         """Return a page of overlaps, oldest first. Raises RowDamaged, CrdtError, and as `DocumentCache.open`."""
-        loaded = self._library.open(ContextId.of(asked.id))
+        loaded = self._cache.open(ContextId.of(asked.id))
         limit = min(asked.limit or own.HISTORY_PAGE, own.OVERLAPS_PAGE_AT_MOST)
-        page, more = _page(self._rows.overlaps(loaded.row.life, asked.after_number), limit)
+        page, more = _page(self._database.overlaps(loaded.row.life, asked.after_number), limit)
         response = context_pb2.ListOverlapsResponse(more=more)
         if page:
             response.overlaps.extend(self._describe_overlaps(loaded, page))
@@ -176,7 +176,7 @@ class Overlaps:
         layout = self._layouts.of(loaded)
         ids = [Id(row.first_writer, row.first_clock) for row in page]
         ids += [Id(row.second_writer, row.second_clock) for row in page if row.second_writer]
-        authors = EditAuthors(self._rows, loaded.row, ids)
+        authors = EditAuthors(self._database, loaded.row, ids)
         for row in page:
             first, second = Id(row.first_writer, row.first_clock), Id(row.second_writer, row.second_clock)
             path = layout.path(second if row.second_writer else first) if layout is not None else None
@@ -191,12 +191,12 @@ class Overlaps:
             )
 
     def _edit(self, row: DocumentRow, number: int) -> context_pb2.Edit:
-        entry = next(self._rows.entries(row.life, number - 1, number), None)
+        entry = next(self._database.entries(row.life, number - 1, number), None)
         return context_pb2.Edit(number=number) if entry is None else entry.to_edit()
 
     def _value(self, row: DocumentRow, number: int, at: Id) -> bytes:
         """Return the value at an id as JSON text; empty if unknown."""
-        entry = next(self._rows.entries(row.life, number - 1, number), None)
+        entry = next(self._database.entries(row.life, number - 1, number), None)
         if entry is None or entry.data is None or len(entry.data) > own.OVERLAP_UPDATE_BYTES:
             return b""
         for struct in decode(entry.data, with_structs=True).structs:
@@ -212,10 +212,10 @@ def pointer(path: Sequence[str]) -> str:
     return "".join("/" + step.replace("~", "~0").replace("/", "~1") for step in path)
 
 
-def _page(rows: Iterator[OverlapRow], limit: int) -> tuple[list[OverlapRow], bool]:
+def _page(database: Iterator[OverlapRow], limit: int) -> tuple[list[OverlapRow], bool]:
     """Return a page of rows and whether there are more; rows of one number stay together."""
     page: list[OverlapRow] = []
-    for row in rows:
+    for row in database:
         if len(page) >= limit and row.number != page[-1].number:
             return page, True
         page.append(row)

@@ -9,7 +9,6 @@ from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.documents import limits as own
-from tallystick_node.contexts.documents.answers import cursor_of
 from tallystick_node.contexts.documents.chunked_messages import ChunkedResponses
 from tallystick_node.contexts.documents.crdt import Crdt
 from tallystick_node.contexts.documents.database import DocumentDatabase
@@ -23,14 +22,14 @@ from tallystick_node.contexts.updates import state_vectors, validation
 class DocumentReader:
     """Answers queries from the documents of a cache."""
 
-    def __init__(self, rows: DocumentDatabase, library: DocumentCache, outgoing: ChunkedResponses) -> None:
-        self._rows = rows
-        self._library = library
+    def __init__(self, database: DocumentDatabase, cache: DocumentCache, outgoing: ChunkedResponses) -> None:
+        self._database = database
+        self._cache = cache
         self._outgoing = outgoing
 
     def diff(self, diff: worker_pb2.Diff) -> worker_pb2.Data:
         """Return the edits a state vector lacks. Raises Invalid, Overloaded, and as `DocumentCache.open` and `at`."""
-        loaded = self._library.open(ContextId.of(diff.id))
+        loaded = self._cache.open(ContextId.of(diff.id))
         # Decoded and encoded again, so that pycrdt never parses bytes of a client.
         vector = state_vectors.decode(diff.state_vector)
         crdt = self.at(loaded, diff.at) if diff.HasField("at") else loaded.crdt
@@ -44,7 +43,7 @@ class DocumentReader:
     def _edits_behind(self, loaded: LoadedDocument, vector: dict[int, int]) -> list[context_pb2.Edit]:
         row = loaded.row
         found = []
-        for entry in self._rows.entries(
+        for entry in self._database.entries(
             row.life, row.base_number, row.number, limit=own.EDITS_LOOKED_AT, newest_first=True
         ):
             edit = entry.to_edit()
@@ -56,11 +55,11 @@ class DocumentReader:
 
     def describe(self, document: ContextId) -> worker_pb2.Described:
         """Return size and cursor of a document. Raises as `DocumentCache.open`."""
-        loaded = self._library.open(document)
+        loaded = self._cache.open(document)
         size = loaded.size_bytes
         if size <= own.EXACT_BYTES:
             size = len(loaded.crdt.encode())
-        stored = loaded.row.log_bytes + self._rows.state_bytes(loaded.row.life)
+        stored = loaded.row.log_bytes + self._database.state_bytes(loaded.row.life)
         return worker_pb2.Described(
             size=context_pb2.ContextSize(
                 document_bytes=size,
@@ -79,7 +78,7 @@ class DocumentReader:
         if request.content:
             crdt = content_of(request.content)
             return self._outgoing.first(render(crdt))
-        loaded = self._library.open(ContextId.of(request.id))
+        loaded = self._cache.open(ContextId.of(request.id))
         if request.HasField("at"):
             return self._outgoing.first(render(self.at(loaded, request.at)))
         data = self._outgoing.first(render(loaded.crdt))
@@ -100,19 +99,19 @@ class DocumentReader:
             if number > row.number:
                 raise NotFound(f"the update log ends at {row.number}", reason=Reason.SEQ_NOT_FOUND)
         elif at.WhichOneof("at") == "time_unix_ms":
-            number = self._rows.number_at(row, at.time_unix_ms)
+            number = self._database.number_at(row, at.time_unix_ms)
         else:
             raise Invalid("a number or a time is required", reason=Reason.INVALID_REQUEST)
         if number < row.base_number:
             raise Compacted(f"the history starts at {row.base_number}", metadata={"oldest": str(row.base_number)})
-        return self._library.at(row, number)
+        return self._cache.at(row, number)
 
     def history(self, history: worker_pb2.History) -> context_pb2.HistoryResponse:
         """Return a page of edits. Raises as `DocumentCache.open`."""
-        row = self._library.open(ContextId.of(history.id)).row
+        row = self._cache.open(ContextId.of(history.id)).row
         limit = min(history.limit or own.HISTORY_PAGE, own.HISTORY_PAGE_AT_MOST)
         after = max(history.after_number, row.base_number)
-        entries = self._rows.entries(row.life, after, row.number, actor=history.actor, limit=limit + 1)
+        entries = self._database.entries(row.life, after, row.number, actor=history.actor, limit=limit + 1)
         edits = [entry.to_edit() for entry in entries]
         return context_pb2.HistoryResponse(
             edits=edits[:limit], more=len(edits) > limit, first_number=row.base_number + 1
@@ -127,3 +126,14 @@ def content_of(update: bytes) -> Crdt:
     crdt = Crdt()
     crdt.apply_all((update,))
     return crdt
+
+
+def cursor_of(loaded: LoadedDocument) -> context_pb2.Cursor:
+    """Return the cursor of a document, to which the node adds its own id. Raises CrdtError."""
+    return context_pb2.Cursor(
+        guid=loaded.id.guid,
+        epoch=loaded.id.epoch,
+        state_vector=loaded.crdt.state_vector(),
+        deletes_digest=loaded.deletes_digest(),
+        number=loaded.row.number,
+    )

@@ -54,14 +54,14 @@ class Restorer:
 
     def __init__(
         self,
-        rows: DocumentDatabase,
-        library: DocumentCache,
+        database: DocumentDatabase,
+        cache: DocumentCache,
         merger: UpdateMerger,
         reader: DocumentReader,
         random_bytes: Callable[[int], bytes],
     ) -> None:
-        self._rows = rows
-        self._library = library
+        self._database = database
+        self._cache = cache
         self._merger = merger
         self._reader = reader
         self._random_bytes = random_bytes
@@ -75,7 +75,7 @@ class Restorer:
             Invalid: INVALID_VALUE, a list cannot be read; TOO_LARGE, the changes exceed the size of one edit.
             QuotaExceeded, Unavailable: as `UpdateMerger.merge`.
         """
-        loaded = self._library.open(ContextId.of(restore.id))
+        loaded = self._cache.open(ContextId.of(restore.id))
         edit = restore.edit
         if restore.draws_writer:
             marks = roots_of(loaded.crdt).get(RESERVED_ROOT)
@@ -121,7 +121,7 @@ class Restorer:
 
     def _done_before(self, loaded: LoadedDocument, restore: worker_pb2.Restore) -> worker_pb2.Done:
         row, edit = loaded.row, restore.edit
-        for entry in self._rows.entries(
+        for entry in self._database.entries(
             row.life, row.base_number, row.number, actor=edit.actor, limit=own.EDITS_LOOKED_AT, newest_first=True
         ):
             known = entry.to_edit()

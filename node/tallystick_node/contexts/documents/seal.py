@@ -114,26 +114,28 @@ def seal_in(crdt: Crdt) -> Sealed:
     )
 
 
-def split_at_seal(rows: DocumentDatabase, before: LoadedDocument, sealed: Sealed, node_id: str) -> SplitDocument:
+def split_at_seal(database: DocumentDatabase, before: LoadedDocument, sealed: Sealed, node_id: str) -> SplitDocument:
     """Split a loaded document at the seal of the next epoch. Raises RowDamaged, CrdtError."""
     if sealed.is_state_of(before.crdt):
         return SplitDocument(before.crdt.encode(), b"", ())
-    split = _split(rows, before, sealed, None)
+    split = _split(database, before, sealed, None)
     if split.old_state or sealed.deletes is not None or sealed.deletes_digest is None:
         return split
     # The seal omits its deletions, and this node has others: any deletion of its own clients may be beyond it.
-    return _split(rows, before, sealed, node_id)
+    return _split(database, before, sealed, node_id)
 
 
-def _split(rows: DocumentDatabase, before: LoadedDocument, sealed: Sealed, doubted_node: str | None) -> SplitDocument:
+def _split(
+    database: DocumentDatabase, before: LoadedDocument, sealed: Sealed, doubted_node: str | None
+) -> SplitDocument:
     within = Crdt()
     later: list[UpdateAfterSeal] = []
     row = before.row
-    if (found := rows.state(row.life, row.base_number)) is not None:
+    if (found := database.state(row.life, row.base_number)) is not None:
         within.apply_all((found[1],))
     is_start_beyond = found is not None and (doubted_node is not None or not _is_inside(within, sealed))
     several = False
-    for entry in rows.entries(row.life, row.base_number, row.number):
+    for entry in database.entries(row.life, row.base_number, row.number):
         if entry.data is None:
             several = True
             continue

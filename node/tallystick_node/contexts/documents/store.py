@@ -1,7 +1,7 @@
 """Document store: handles requests in batches, with one commit for each batch.
 
 - Requests are handled in order and answered after the commit, so everything that was answered is on disk. Only updates
-  from other nodes may be reported before it (`answers.answers_before_commit`).
+  from other nodes may be reported before it (`answers_before_commit`).
 - Invalid requests get an error response; they raise no exception.
 - If pycrdt fails or panics, the document is loaded from disk again. A read is then answered; a write is
   refused as WORKER_DOWN, so that it is repeated. If a read fails again, the document counts as damaged.
@@ -20,20 +20,21 @@ from typing import Final
 
 from tallystick.errors import Invalid, Overloaded, Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import maintenance_pb2
+from tallystick.v1 import state_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts import limits
 from tallystick_node.contexts.documents import open_database
-from tallystick_node.contexts.documents.answers import WRITING, answers_before_commit, name_logs, refusal
 from tallystick_node.contexts.documents.blame import BlameQuery
 from tallystick_node.contexts.documents.chunked_messages import ChunkedRequests, ChunkedResponses
-from tallystick_node.contexts.documents.compaction import HistoryCompaction
 from tallystick_node.contexts.documents.compare import Comparer
 from tallystick_node.contexts.documents.crdt import Crdt, CrdtError, is_panic
 from tallystick_node.contexts.documents.database import RowDamagedError
 from tallystick_node.contexts.documents.database_copy import DatabaseCopies, Run
 from tallystick_node.contexts.documents.document_cache import DocumentCache, stop_for_damage
 from tallystick_node.contexts.documents.epochs import Epochs
+from tallystick_node.contexts.documents.history import HistoryCompaction
 from tallystick_node.contexts.documents.late_updates import LateUpdates
+from tallystick_node.contexts.documents.limits import EARLY_REQUESTS
 from tallystick_node.contexts.documents.merge import ORIGINS, UpdateMerger
 from tallystick_node.contexts.documents.overlaps import LayoutCache, Overlaps
 from tallystick_node.contexts.documents.queries import DocumentReader
@@ -46,6 +47,9 @@ Answer = Callable[[worker_pb2.Request], worker_pb2.Response]
 SendEarly = Callable[[Sequence[worker_pb2.Response]], None]
 
 _DOCUMENTS_PAGE: Final = 1000
+
+WRITING: Final = frozenset(("merge", "forget", "restore", "start_epoch", "squash", "maintenance"))
+"""Requests that may write."""
 
 
 class DocumentStore:
@@ -80,24 +84,24 @@ class DocumentStore:
     ) -> None:
         self._folder = folder
         Crdt().close()  # pycrdt imports asyncio with its first document: do it now, not while a client waits
-        self._rows, self._sums, self._log = open_database.open_rows(folder, random_bytes)
+        self._database, self._range_digests, self._log = open_database.open_rows(folder, random_bytes)
         self._copies = DatabaseCopies(folder, run_beside)
-        self._library = DocumentCache(
-            self._rows, self._sums, loaded_bytes=loaded_bytes, loaded_documents=loaded_documents
+        self._cache = DocumentCache(
+            self._database, self._range_digests, loaded_bytes=loaded_bytes, loaded_documents=loaded_documents
         )
         self._outgoing = ChunkedResponses(clock)
         self._incoming = ChunkedRequests(clock)
-        self._merger = UpdateMerger(self._rows, self._library)
-        self._reader = DocumentReader(self._rows, self._library, self._outgoing)
-        self._restorer = Restorer(self._rows, self._library, self._merger, self._reader, random_bytes)
+        self._merger = UpdateMerger(self._database, self._cache)
+        self._reader = DocumentReader(self._database, self._cache, self._outgoing)
+        self._restorer = Restorer(self._database, self._cache, self._merger, self._reader, random_bytes)
         self._layouts = LayoutCache()
-        self._blame_query = BlameQuery(self._rows, self._library, self._layouts)
-        self._overlaps = Overlaps(self._rows, self._library, self._layouts)
-        self._comparer = Comparer(self._rows, self._library, self._sums)
-        self._late = LateUpdates(self._rows, self._library, self._merger, clock)
-        self._epochs = Epochs(self._rows, self._library, self._merger, self._late)
+        self._blame_query = BlameQuery(self._database, self._cache, self._layouts)
+        self._overlaps = Overlaps(self._database, self._cache, self._layouts)
+        self._comparer = Comparer(self._database, self._cache, self._range_digests)
+        self._late = LateUpdates(self._database, self._cache, self._merger, clock)
+        self._epochs = Epochs(self._database, self._cache, self._merger, self._late)
         self._compaction = HistoryCompaction(
-            self._rows, self._library, self._merger, history_updates=history_updates, history_bytes=history_bytes
+            self._database, self._cache, self._merger, history_updates=history_updates, history_bytes=history_bytes
         )
         self._answers: Mapping[str, Answer] = {
             "merge": self._merge,
@@ -126,12 +130,12 @@ class DocumentStore:
     @property
     def loaded(self) -> int:
         """Return the number of loaded documents."""
-        return len(self._library)
+        return len(self._cache)
 
     def close(self) -> None:
         """Close the database."""
         self._copies.close()
-        self._rows.close()
+        self._database.close()
 
     def handle(
         self, requests: Sequence[worker_pb2.Request], send_early: SendEarly | None = None
@@ -162,15 +166,15 @@ class DocumentStore:
             self._compact_one()
             if send_early is not None and (early := answers_before_commit(requests, answers)):
                 send_early(early)
-            self._rows.commit()
+            self._database.commit()
         except DiskFullError:
-            self._rows.roll_back()
-            self._library.on_rollback()
+            self._database.roll_back()
+            self._cache.on_rollback()
             self._merger.overlaps.clear()
             self._merger.schemas.clear()
             self._layouts.clear()
             return [self._answer_unwritten(request) for request in requests]
-        self._library.on_commit()
+        self._cache.on_commit()
         self._shrink()
         return answers
 
@@ -183,24 +187,24 @@ class DocumentStore:
         }
         for guid, merged in last.items():
             with contextlib.suppress(TallystickError, CrdtError):  # damaged documents are reported when they are read
-                loaded = self._library.find(guid)
+                loaded = self._cache.find(guid)
                 if loaded is not None and loaded.row.number == merged.number:
                     merged.deletes_digest = loaded.quick_deletes_digest()
 
     def _compact_one(self) -> None:
         with contextlib.suppress(TallystickError):  # damaged documents are reported when they are read
-            self._compaction.compact_one(self._library.changed_documents())
-        self._library.save()
+            self._compaction.compact_one(self._cache.changed_documents())
+        self._cache.save()
 
     def _shrink(self) -> None:
         self._late.shrink()
-        gone = self._library.shrink()
+        gone = self._cache.shrink()
         try:
-            self._rows.commit()
+            self._database.commit()
         except DiskFullError:
-            self._rows.roll_back()
+            self._database.roll_back()
             for guid, digest in gone.items():
-                self._sums.mark_stale(guid, digest)
+                self._range_digests.mark_stale(guid, digest)
 
     def _answer(self, request: worker_pb2.Request) -> worker_pb2.Response:
         body = request.WhichOneof("body") or ""
@@ -219,19 +223,19 @@ class DocumentStore:
         try:
             return _answer_once(request, answer)
         except RowDamagedError:
-            self._library.drop(guid)
+            self._cache.drop(guid)
             return refusal(stop_for_damage(guid))
         except CrdtError as error:
-            self._library.drop(guid)
+            self._cache.drop(guid)
             failure = error
         try:
             if body not in WRITING:
                 return _answer_once(request, answer)
-            self._library.find(guid)
+            self._cache.find(guid)
         except TallystickError as error:
             return refusal(error)
         except (RowDamagedError, CrdtError):
-            self._library.drop(guid)
+            self._cache.drop(guid)
             return refusal(stop_for_damage(guid))
         text = f"pycrdt failed, and the document was loaded again; retry the edit: {failure}"
         return refusal(Unavailable(text, reason=Reason.WORKER_DOWN))
@@ -252,7 +256,7 @@ class DocumentStore:
         if origin is None:
             raise Invalid("an update needs an origin", reason=Reason.INVALID_REQUEST)
         update = self._incoming.take(merge.staged) if merge.HasField("staged") else merge.update
-        loaded = self._library.open(ContextId.of(merge.id))
+        loaded = self._cache.open(ContextId.of(merge.id))
         if merge.exactly_from_epoch:
             merged = self._late.merge_exactly(
                 loaded, update, merge.exactly_from_epoch, merge.edit, merge.now_unix_ms, merge.schema
@@ -280,14 +284,14 @@ class DocumentStore:
 
     def _delete(self, request: worker_pb2.Request) -> worker_pb2.Response:
         if request.forget.is_deleted:
-            self._rows.end_context(request.forget.guid)
-        return worker_pb2.Response(done=worker_pb2.Done(changed=self._library.delete(request.forget.guid)))
+            self._database.end_context(request.forget.guid)
+        return worker_pb2.Response(done=worker_pb2.Done(changed=self._cache.delete(request.forget.guid)))
 
     def _list_documents(self, request: worker_pb2.Request) -> worker_pb2.Response:
         asked = request.list_documents
         limit = min(asked.limit or _DOCUMENTS_PAGE, _DOCUMENTS_PAGE)
-        ids = [document.to_proto() for document in self._rows.list_documents(asked.after_guid, limit)]
-        listed = worker_pb2.DocumentList(ids=ids, documents=self._sums.documents, loaded=self.loaded)
+        ids = [document.to_proto() for document in self._database.list_documents(asked.after_guid, limit)]
+        listed = worker_pb2.DocumentList(ids=ids, documents=self._range_digests.documents, loaded=self.loaded)
         return worker_pb2.Response(documents=listed)
 
     def _squash(self, request: worker_pb2.Request) -> worker_pb2.Response:
@@ -300,10 +304,10 @@ class DocumentStore:
             case "trim":
                 reply = maintenance_pb2.MaintenanceReply(trimmed=self._compaction.trim(asked.id.guid))
             case "list_after":
-                edits = self._rows.late_edits(asked.id.guid, asked.list_after, limits.PART_BYTES)
+                edits = self._database.late_edits(asked.id.guid, asked.list_after, limits.PART_BYTES)
                 reply = maintenance_pb2.MaintenanceReply(late_edits=edits)
             case "discard_through":
-                self._rows.discard_late_edits(asked.id.guid, asked.discard_through)
+                self._database.discard_late_edits(asked.id.guid, asked.discard_through)
                 reply = maintenance_pb2.MaintenanceReply()
             case _:
                 raise Invalid("unknown task of maintenance", reason=Reason.INVALID_REQUEST)
@@ -320,3 +324,56 @@ def _answer_once(request: worker_pb2.Request, answer: Answer) -> worker_pb2.Resp
         if not is_panic(error):
             raise
         raise CrdtError(f"panic: {error}") from error
+
+
+def refusal(error: TallystickError) -> worker_pb2.Response:
+    """Return the response for an error."""
+    return worker_pb2.Response(
+        error=state_pb2.Error(reason=error.reason, message=error.message, metadata=error.metadata)
+    )
+
+
+def name_logs(response: worker_pb2.Response, log: bytes) -> None:
+    """Add the name of the update logs to a response that contains their numbers."""
+    match response.WhichOneof("body"):
+        case "merged":
+            response.merged.log = log
+        case "done" if response.done.HasField("merged"):
+            response.done.merged.log = log
+        case "described":
+            response.described.cursor.log = log
+        case "data" if response.data.HasField("cursor"):
+            response.data.cursor.log = log
+        case _:
+            return
+
+
+def answers_before_commit(
+    requests: Sequence[worker_pb2.Request], answers: Sequence[worker_pb2.Response]
+) -> list[worker_pb2.Response]:
+    """Return copies of the responses to send before the commit, in order.
+
+    - Updates from other nodes are sent to subscribers before the commit, since the sender has them on disk. Edits of
+      this node's clients wait for the commit.
+    - Deletions also wait. If the process ends before the commit, the number of an edit may be used again; a cursor with
+      that number then still asks for the edit by its state vector, but deletions do not show there.
+    - The order is kept: nothing after the first edit that has to wait is sent early.
+    - Acknowledgements to other nodes wait for the commit.
+    """
+    early: list[worker_pb2.Response] = []
+    if len(requests) > EARLY_REQUESTS:
+        return early
+    for request, answer in zip(requests, answers, strict=True):
+        if request.WhichOneof("body") not in WRITING or answer.HasField("error"):
+            continue
+        if not answer.HasField("merged"):
+            break
+        merged = answer.merged
+        if not merged.is_novel:
+            continue
+        if request.merge.origin != worker_pb2.ORIGIN_PEER or merged.edit.clock >= merged.edit.end_clock:
+            break
+        notice = worker_pb2.Response(is_early=True)
+        notice.MergeFrom(answer)
+        early.append(notice)
+    return early

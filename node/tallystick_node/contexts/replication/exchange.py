@@ -15,6 +15,7 @@ from typing import Final
 
 import grpc
 
+from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick.v1 import context_pb2
@@ -24,13 +25,14 @@ from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.anti_entropy import AntiEntropy, Comparer
 from tallystick_node.contexts.replication.coverage import Coverage
 from tallystick_node.contexts.replication.limits import MISSING_DOCUMENTS
-from tallystick_node.contexts.replication.maintenance_calls import ask_maintenance
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
 from tallystick_node.contexts.replication.outgoing_stream import ContextLink, LinkDependencies
 from tallystick_node.contexts.replication.receiver import ReceiverCounters, ReceiverDependencies
-from tallystick_node.contexts.replication.servicer import ContextServicer
+from tallystick_node.contexts.replication.servicer import MAINTENANCE_METHOD, MAINTENANCE_SERVICE, ContextServicer
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences
 from tallystick_node.peers.grpc_setup import PeerCredentials, open_channel
+from tallystick_node.peers.identity import LocalNode, to_metadata
+from tallystick_node.peers.refusals import describe
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.peers.tcp import TCPDialler
 
@@ -56,31 +58,33 @@ class ContextExchange:
         counters: counts of data received from other nodes.
 
     Args:
-        around: objects shared by all links.
+        dependencies: objects shared by all links.
         peers: incoming side of the Raft links, whose admission, processes and port for frames are shared.
         credentials: TLS credentials, or None to connect without TLS.
     """
 
-    def __init__(self, around: LinkDependencies, peers: PeerServicer, credentials: PeerCredentials | None) -> None:
-        self._dependencies = around
+    def __init__(
+        self, dependencies: LinkDependencies, peers: PeerServicer, credentials: PeerCredentials | None
+    ) -> None:
+        self._dependencies = dependencies
         self._credentials = credentials
-        self._rng = random.Random(around.host.random_bytes(16))
+        self._rng = random.Random(dependencies.host.random_bytes(16))
         self._peers: dict[str, _Peer] = {}
         self._group: asyncio.TaskGroup | None = None
-        self._worker = around.worker_of()
-        self.coverage: Final = Coverage(self._ask, around.worker_of)
+        self._worker = dependencies.worker_of()
+        self.coverage: Final = Coverage(self._ask, dependencies.worker_of)
         handles = itertools.count(self._rng.getrandbits(62) + 1)
-        taking = ReceiverDependencies(
-            around.documents,
-            around.here,
-            around.epoch_of,
+        receiving = ReceiverDependencies(
+            dependencies.documents,
+            dependencies.here,
+            dependencies.epoch_of,
             self.coverage,
             next_handle=lambda: next(handles),
-            begin=around.begin,
+            begin=dependencies.begin,
             on_lost=self.remove,
         )
-        self.counters: Final[ReceiverCounters] = taking.counters
-        self._servicer = ContextServicer(around.local, peers, taking, self.compare_own, self._own_maintenance)
+        self.counters: Final[ReceiverCounters] = receiving.counters
+        self._servicer = ContextServicer(dependencies.local, peers, receiving, self.compare_own, self._own_maintenance)
 
     @property
     def connected(self) -> frozenset[str]:
@@ -163,7 +167,7 @@ class ContextExchange:
         peer = self._peers.get(node_id)
         if peer is None or peer.channel is None:
             raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
-        return await ask_maintenance(local, node_id, peer.channel, request)
+        return await _ask_maintenance(local, node_id, peer.channel, request)
 
     async def _own_maintenance(self, request: maintenance_pb2.MaintenanceRequest) -> maintenance_pb2.MaintenanceReply:
         return (
@@ -280,3 +284,28 @@ async def fetch_edits(
         raise Unavailable(message, reason=Reason.BEHIND) from None
     if 2 * len(failed) >= len(voters):
         raise Unavailable(f"cannot compare documents with a majority: {failed[0]}", reason=Reason.BEHIND)
+
+
+async def _ask_maintenance(
+    local: LocalNode, peer_id: str, channel: grpc.aio.Channel, request: maintenance_pb2.MaintenanceRequest
+) -> maintenance_pb2.MaintenanceReply:
+    """Send a request to a peer and return the reply. The caller sets a timeout.
+
+    Raises:
+        Unavailable: UNREACHABLE, the peer did not answer or refused.
+    """
+    method: grpc.aio.UnaryUnaryMultiCallable[maintenance_pb2.MaintenanceRequest, maintenance_pb2.MaintenanceReply] = (
+        channel.unary_unary(
+            f"/{MAINTENANCE_SERVICE}/{MAINTENANCE_METHOD}",
+            maintenance_pb2.MaintenanceRequest.SerializeToString,
+            maintenance_pb2.MaintenanceReply.FromString,
+        )
+    )
+    call = method(request, metadata=to_metadata(local), wait_for_ready=False)
+    try:
+        return await call
+    except grpc.aio.AioRpcError as error:
+        raise_if_cancelled()
+        raise Unavailable(f"node {peer_id} did not answer: {describe(error)}", reason=Reason.UNREACHABLE) from error
+    finally:
+        call.cancel()

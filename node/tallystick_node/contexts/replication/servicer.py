@@ -26,10 +26,8 @@ from tallystick.errors import TallystickError
 from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COMPARED_PREFIXES, COMPARES_AT_ONCE
-from tallystick_node.contexts.replication.maintenance_calls import MAINTENANCE_METHOD, MAINTENANCE_SERVICE
 from tallystick_node.contexts.replication.missing_updates import TooManyMissingError
-from tallystick_node.contexts.replication.receiver import Receiver, ReceiverDependencies
-from tallystick_node.contexts.replication.replies import Replies
+from tallystick_node.contexts.replication.receiver import Receiver, ReceiverDependencies, Replies
 from tallystick_node.contexts.services.document_comparison import Compare
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.grpc_setup import COMPARE_METHOD, CONTEXT_LINK_METHOD, PEER_SERVICE
@@ -47,14 +45,17 @@ _CompareContext: TypeAlias = grpc.aio.ServicerContext[bytes, peer_pb2.CompareCon
 _MaintenanceContext: TypeAlias = grpc.aio.ServicerContext[bytes, maintenance_pb2.MaintenanceReply]
 _Maintenance: TypeAlias = Callable[[maintenance_pb2.MaintenanceRequest], Awaitable[maintenance_pb2.MaintenanceReply]]
 
+MAINTENANCE_SERVICE: Final = "tallystick.peer.v1.ContextMaintenanceService"
+MAINTENANCE_METHOD: Final = "Maintain"
+
 
 class _Stream(Stream):
     """Accepted stream of a peer, with its receiver."""
 
-    def __init__(self, caller: PeerIdentity, taking: ReceiverDependencies) -> None:
+    def __init__(self, caller: PeerIdentity, receiving: ReceiverDependencies) -> None:
         super().__init__(caller)
         self.replies = Replies()
-        self.receiver = Receiver(taking, caller.node_id, self.replies)
+        self.receiver = Receiver(receiving, caller.node_id, self.replies)
         self.acks_to: FrameConnection | None = None  # None: the gRPC stream
         self.frames: asyncio.Queue[bytes] = asyncio.Queue()  # bounded, because reading pauses while a frame is queued
 
@@ -68,7 +69,7 @@ class ContextServicer:
     Args:
         local: this node.
         peers: incoming side of the Raft links, whose admission, processes and port for frames are shared.
-        taking: objects that all receivers share.
+        receiving: objects that all receivers share.
         ours: compares documents of this node.
         maintenance: answers requests of `ContextMaintenanceService` for this node.
     """
@@ -77,14 +78,14 @@ class ContextServicer:
         self,
         local: LocalNode,
         peers: PeerServicer,
-        taking: ReceiverDependencies,
+        receiving: ReceiverDependencies,
         ours: Compare,
         maintenance: _Maintenance,
     ) -> None:
         self._local = local
         self._admission = peers.admission
         self._frames_port = peers.frames_port
-        self._dependencies = taking
+        self._dependencies = receiving
         self._ours = ours
         self._own_maintenance = maintenance
         self._streams: Streams[_Stream] = Streams(peers.admission, peers.processes)

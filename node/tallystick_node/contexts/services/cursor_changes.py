@@ -26,8 +26,8 @@ from tallystick_node.contexts.updates import state_vectors
 class CursorChanges:
     """Implements `tallystick_node.services.causality.ContextChanges`."""
 
-    def __init__(self, decided: ContextRegistry, merged: DocumentService, hub: DocumentHub) -> None:
-        self._decided = decided
+    def __init__(self, registry: ContextRegistry, merged: DocumentService, hub: DocumentHub) -> None:
+        self._registry = registry
         self._merged = merged
         self._hub = hub
 
@@ -38,7 +38,7 @@ class CursorChanges:
         cursor = _cursor(seen)
         changed = causality_pb2.ChangedContext(name=seen.name, guid=seen.guid)
         try:
-            record = self._decided.info(namespace, seen.name)
+            record = self._registry.info(namespace, seen.name)
         except NotFound:
             changed.change = causality_pb2.CHANGE_KIND_GONE
             return changed
@@ -72,7 +72,7 @@ class CursorChanges:
         try:
             for context in seen:
                 with contextlib.suppress(NotFound):
-                    record = self._decided.info(namespace, context.name)
+                    record = self._registry.info(namespace, context.name)
                     document = ContextId(record.guid, record.epoch)
                     subscriptions.append(self._hub.audience.subscribe(document, woken))
             yield

@@ -21,9 +21,8 @@ from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.interfaces import LogCoverage
 from tallystick_node.contexts.limits import DOCUMENT_BYTES
-from tallystick_node.contexts.services.cursors import is_covered
-from tallystick_node.contexts.services.epoch_compaction import EXACT_VERSION
 from tallystick_node.contexts.services.presence_stream import PresenceStream
 from tallystick_node.contexts.services.queries import DocumentQueries, ResponsePart, split_response
 from tallystick_node.contexts.services.reconciler import ContextReconciler
@@ -31,16 +30,15 @@ from tallystick_node.contexts.services.registry import ContextRegistry, NewVersi
 from tallystick_node.contexts.services.stream_limits import ActiveWriterIds, Connections
 from tallystick_node.contexts.services.sync_stream import InfoOf, MakeHeader, Responses, SyncStream
 from tallystick_node.contexts.services.update_pipeline import StreamDependencies
+from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.core import limits as core_limits
 from tallystick_node.core.checks import check_bytes, check_name
 from tallystick_node.core.contexts import ContextRecord, VersionRecord, not_found
 from tallystick_node.core.types import MAIN, Target
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, page_items
+from tallystick_node.versions import Since
 
 _INCARNATION_BYTES: Final = 16
-
-UPGRADED_VERSION: Final = 2
-"""Peer version from which nodes accept drawn writer ids, subdocuments, and new roots of a schema."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,26 +63,31 @@ class DocumentService:
         version: returns the newest peer version that every member reads.
     """
 
-    def __init__(self, decided: ContextRegistry, hub: DocumentHub, version: Callable[[], int]) -> None:
-        self._decided = decided
+    def __init__(self, registry: ContextRegistry, hub: DocumentHub, version: Callable[[], int]) -> None:
+        self._registry = registry
         self._hub = hub
-        self._questions = DocumentQueries(hub)
-        self.following = ContextReconciler(decided, hub)
+        self._queries = DocumentQueries(hub)
+        self.following = ContextReconciler(registry, hub)
         self._version = version
         self._parts = StreamDependencies(
-            decided, self.following, hub, ActiveWriterIds(), self.is_upgraded, lambda: version() >= EXACT_VERSION
+            registry,
+            self.following,
+            hub,
+            ActiveWriterIds(),
+            self.is_upgraded,
+            lambda: version() >= Since.EXACT_CONVERSION,
         )
         self.connections = Connections()
         self._present = Connections()
         hub.admit = self.following.check_merge
 
     def is_upgraded(self) -> bool:
-        """Return whether every member reads `UPGRADED_VERSION`."""
-        return self._version() >= UPGRADED_VERSION
+        """Return whether every member accepts drawn writer ids, subdocuments, and new roots of a schema."""
+        return self._version() >= Since.DRAWN_WRITER_IDS
 
     async def run(self) -> None:
         """Forward committed changes of contexts to the document worker until cancelled."""
-        self._decided.listen(self.following)
+        self._registry.listen(self.following)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.following.run(), name="follow contexts")
             tasks.create_task(self._hub.run(), name="hub")
@@ -120,11 +123,11 @@ class DocumentService:
     async def _add_roots(self, opening: context_pb2.SyncOpen, caller: Caller) -> None:
         record = await self.find(opening.context, caller.timeout_s, guid=opening.guid)
         with contextlib.suppress(Invalid):  # the document opens all the same, and the client reports the difference
-            await self._decided.add_roots(record, opening.new_roots, actor=caller.actor, timeout_s=caller.timeout_s)
+            await self._registry.add_roots(record, opening.new_roots, actor=caller.actor, timeout_s=caller.timeout_s)
 
     async def is_outdated(self, refusal: Invalid, record: ContextRecord, timeout_s: float) -> bool:
         """Return whether a newer schema may allow a refused edit; see `ContextRegistry.is_outdated`."""
-        return await self._decided.is_outdated(refusal, record, timeout_s)
+        return await self._registry.is_outdated(refusal, record, timeout_s)
 
     async def _open(self, opening: context_pb2.SyncOpen, caller: Caller) -> tuple[ContextRecord, context_pb2.Cursor]:
         """Return the current registry record of a document, and this node's cursor of it."""
@@ -152,10 +155,10 @@ class DocumentService:
             Unavailable: this node does not know the context and cannot ask a majority.
         """
         with contextlib.suppress(NotFound):
-            record = self._decided.info(ref.namespace, ref.name)
+            record = self._registry.info(ref.namespace, ref.name)
             if (not guid or record.guid == guid) and record.epoch >= epoch:
                 return record
-        record = await self._decided.describe(
+        record = await self._registry.describe(
             ref.namespace, ref.name, ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s)
         )
         if guid and record.guid != guid:
@@ -174,12 +177,12 @@ class DocumentService:
         document = ContextId(record.guid, record.epoch)
         try:
             try:
-                described = await self._questions.describe(document)
+                described = await self._queries.describe(document)
             except Conflict:  # the worker has another epoch
                 described = None
-            if described is None or (described.cursor.number == 0 and self._decided.base(record.guid)):
+            if described is None or (described.cursor.number == 0 and self._registry.base(record.guid)):
                 self.following.create_if_missing(record.guid)
-                described = await self._questions.describe(document)
+                described = await self._queries.describe(document)
         except Conflict as error:
             raise Unavailable(error.message, reason=Reason.BEHIND) from None
         described.cursor.node_id = self._hub.node_id
@@ -200,7 +203,7 @@ class DocumentService:
         described = await self.described(record)
         document = ContextId(record.guid, record.epoch)
         hub = self._hub
-        if is_covered(described.cursor, document, wanted, hub.node_id, hub.coverage):
+        if _is_covered(described.cursor, document, wanted, hub.node_id, hub.coverage):
             return described.cursor
         changed = asyncio.Event()
         catching_up = asyncio.create_task(hub.coverage.catch_up(wanted.node_id, document, wanted.number, wanted.log))
@@ -208,7 +211,7 @@ class DocumentService:
         try:
             with hub.audience.subscribe(document, changed.set) as subscription:
                 async with asyncio.timeout(timeout_s):
-                    while not is_covered(described.cursor, document, wanted, hub.node_id, hub.coverage):
+                    while not _is_covered(described.cursor, document, wanted, hub.node_id, hub.coverage):
                         await changed.wait()
                         changed.clear()
                         subscription.drain()
@@ -247,17 +250,17 @@ class DocumentService:
         if at is not None and at.WhichOneof("at") == "version":
             cursor, content = self.version_content(record, at.version)
             if request.as_json:
-                return self._questions.as_json(document, content=content)
+                return self._queries.as_json(document, content=content)
             return _each(split_response(content, cursor))
         if request.as_json:
-            return self._questions.as_json(document, at=at)
-        return self._questions.diff(document, request.state_vector, at=at)
+            return self._queries.as_json(document, at=at)
+        return self._queries.diff(document, request.state_vector, at=at)
 
     async def whole(self, document: ContextId, state_vector: bytes = b"") -> tuple[bytes, context_pb2.Cursor]:
         """Return the edits that a state vector lacks as one update, and the cursor. Raises as `DocumentWorker.ask`."""
         pieces: list[bytes] = []
         cursor = context_pb2.Cursor()
-        async with contextlib.aclosing(self._questions.diff(document, state_vector)) as parts:
+        async with contextlib.aclosing(self._queries.diff(document, state_vector)) as parts:
             async for part in parts:
                 pieces.append(part.data)
                 cursor = part.cursor
@@ -266,10 +269,10 @@ class DocumentService:
     async def _await_version(self, record: ContextRecord, name: str, timeout_s: float) -> None:
         """Read the newest changes from a majority if this node doesn't have a version: it may have just been saved."""
         try:
-            self._decided.version(record, name)
+            self._registry.version(record, name)
         except NotFound:
             newest = ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s)
-            await self._decided.describe(record.namespace, record.name, newest)
+            await self._registry.describe(record.namespace, record.name, newest)
 
     def version_content(self, record: ContextRecord, name: str) -> tuple[context_pb2.Cursor, bytes]:
         """Return the cursor of a version, and its content as one update.
@@ -277,7 +280,7 @@ class DocumentService:
         Raises:
             NotFound: VERSION_NOT_FOUND.
         """
-        version, compressed = self._decided.version(record, name)
+        version, compressed = self._registry.version(record, name)
         unpacked = zlib.decompressobj()
         try:
             content = unpacked.decompress(compressed, DOCUMENT_BYTES)
@@ -330,9 +333,9 @@ class DocumentService:
         ref = request.context
         # Without a majority nothing is restored: another node would do it too, and texts would be there twice.
         newest = ReadOptions(Consistency.LINEARIZABLE, 0, caller.timeout_s)
-        record = await self._decided.describe(ref.namespace, ref.name, newest)
+        record = await self._registry.describe(ref.namespace, ref.name, newest)
         check_bytes("cause", request.cause.encode(), core_limits.CAUSE_BYTES)
-        await check_writer(self._decided, request.writer, record.namespace, caller.actor, caller.timeout_s)
+        await check_writer(self._registry, request.writer, record.namespace, caller.actor, caller.timeout_s)
         restore = worker_pb2.Restore(
             id=_id_of(record),
             writer=request.writer,
@@ -373,7 +376,7 @@ class DocumentService:
         ref = request.agent
         target = Target(ref.namespace, ref.agent, ref.branch or MAIN) if request.HasField("agent") else None
         version = NewVersion(request.name, cursor.SerializeToString(), compressed, target, request.checkpoint)
-        return await self._decided.save_version(
+        return await self._registry.save_version(
             record.guid, record.epoch, version, actor=caller.actor, timeout_s=caller.timeout_s
         )
 
@@ -395,7 +398,7 @@ class DocumentService:
         with self._present.open(caller.peer):
             record = await self.find(opening.context, caller.timeout_s)
             if opening.writer:
-                await check_writer(self._decided, opening.writer, record.namespace, caller.actor, caller.timeout_s)
+                await check_writer(self._registry, opening.writer, record.namespace, caller.actor, caller.timeout_s)
             stream = PresenceStream(self._hub.presence, record.guid, opening.writer, caller.actor)
             async with contextlib.aclosing(stream.run(requests)) as changes:
                 async for states in changes:
@@ -415,3 +418,40 @@ def _check_opening(opening: context_pb2.SyncOpen, caller: Caller) -> None:
 async def _each(parts: list[ResponsePart]) -> AsyncGenerator[ResponsePart, None]:
     for part in parts:
         yield part
+
+
+def _is_covered(
+    present: context_pb2.Cursor, document: ContextId, wanted: context_pb2.Cursor, node_id: str, coverage: LogCoverage
+) -> bool:
+    """Whether a document of this node, whose cursor is `present`, contains everything that `wanted` covers.
+
+    - The state vector must include that of the cursor. Deletions are not part of state vectors, so the copy must also
+      have the cursor's digest of deletions, or the update log that the cursor names, up to its number. Logs of other
+      nodes are checked by `LogCoverage`.
+    - A number counts only for the log of the same name. A node whose documents were restored to an older state reuses
+      numbers under a new log name.
+    - A cursor without log and digest says nothing about deletions.
+    - A cursor of an older epoch is always covered: an epoch starts with the content of all voters, and nodes carry over
+      the rest. A cursor of a newer epoch is not, because this node is behind.
+
+    Raises:
+        Invalid: MALFORMED_UPDATE, the state vector cannot be read.
+    """
+    if wanted.epoch and wanted.epoch < document.epoch:
+        return True
+    if wanted.epoch > document.epoch:
+        return False
+    if not (wanted.state_vector or wanted.number or wanted.deletes_digest):
+        return True
+    held, asked = state_vectors.decode(present.state_vector), state_vectors.decode(wanted.state_vector)
+    if not state_vectors.includes(held, asked):
+        return False
+    if wanted.number and wanted.node_id == node_id:
+        if present.log == wanted.log and present.number >= wanted.number:
+            return True
+    elif wanted.number and coverage.holds(wanted.node_id, document, wanted.number, wanted.log):
+        return True
+    has_deletions = bool(wanted.deletes_digest)
+    if has_deletions and present.deletes_digest != wanted.deletes_digest:
+        return False
+    return has_deletions or not wanted.number

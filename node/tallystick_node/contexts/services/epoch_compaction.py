@@ -29,13 +29,10 @@ from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BASE_BYTES
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord
+from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
 
-RENUMBERING_VERSION: Final = 6
-"""Peer version from which nodes convert late updates by `Renumbering`."""
-EXACT_VERSION: Final = 7
-"""Peer version from which nodes hand back or keep aside the late updates that they cannot convert exactly."""
 EQUAL_S: Final = 10.0
 """Time in which all voters must reach the same content."""
 SEALED_S: Final = 30.0
@@ -78,14 +75,14 @@ class EpochCompaction:
 
     def __init__(
         self,
-        decided: ContextRegistry,
+        registry: ContextRegistry,
         documents: Documents,
         compare: Comparison,
         voters: Callable[[], frozenset[str]],
         version: Callable[[], int],
         equal_s: float = EQUAL_S,
     ) -> None:
-        self._decided = decided
+        self._registry = registry
         self._documents = documents
         self._compare = compare
         self._voters = voters
@@ -113,17 +110,17 @@ class EpochCompaction:
                     f"cannot compact context {record.name!r}, not all voters answer: {held}", reason=Reason.BEHIND
                 )
         bytes_before = await self._documents.size_bytes(document)
-        sealed = await self._decided.seal(record.guid, record.epoch, actor=actor, timeout_s=timeout_s)
+        sealed = await self._registry.seal(record.guid, record.epoch, actor=actor, timeout_s=timeout_s)
         begun: ContextRecord | None = None
         try:
             await self._until_equal(sealed, min(self._equal_s, timeout_s))
             base = await self._rebuilt(document)
-            begun = await self._decided.start_epoch(
+            begun = await self._registry.start_epoch(
                 record.guid, record.epoch + 1, sealed.seal, base, actor=actor, timeout_s=timeout_s
             )
         finally:
             if begun is None:
-                await shield(undo_seal(self._decided, sealed, actor))
+                await shield(undo_seal(self._registry, sealed, actor))
         extra = {"event": "context_epoch_started", "guid": record.guid.hex(), "epoch": begun.epoch}
         log.info("a context started a new epoch", extra=extra)
         bytes_after = len(base)
@@ -172,7 +169,7 @@ class EpochCompaction:
         size_bytes = 0
         version = self._version()
         rebuilt = self._documents.rebuilt(
-            document, may_renumber=version >= RENUMBERING_VERSION, is_exact=version >= EXACT_VERSION
+            document, may_renumber=version >= Since.RENUMBERING, is_exact=version >= Since.EXACT_CONVERSION
         )
         async with contextlib.aclosing(rebuilt) as parts:
             async for part in parts:
@@ -185,11 +182,11 @@ class EpochCompaction:
         return b"".join(pieces)
 
 
-async def undo_seal(decided: ContextRegistry, sealed: ContextRecord, actor: str) -> None:
+async def undo_seal(registry: ContextRegistry, sealed: ContextRecord, actor: str) -> None:
     """Make a document writable again in its old epoch. If no majority answers, `StaleSealTask` does it later."""
     caller = RECHECK.set(None)  # also if the compaction ends because its caller has lost the right to it
     try:
-        await decided.start_epoch(sealed.guid, sealed.epoch + 1, sealed.seal, b"", actor=actor, timeout_s=_DECIDE_S)
+        await registry.start_epoch(sealed.guid, sealed.epoch + 1, sealed.seal, b"", actor=actor, timeout_s=_DECIDE_S)
     except Conflict:
         return  # it is writable already, or the new epoch has started
     except TallystickError as error:
@@ -209,15 +206,15 @@ class StaleSealTask:
     """
 
     def __init__(
-        self, decided: ContextRegistry, *, node_id: str, leads: Callable[[], bool], clock: Callable[[], float]
+        self, registry: ContextRegistry, *, node_id: str, leads: Callable[[], bool], clock: Callable[[], float]
     ) -> None:
-        self._decided = decided
+        self._registry = registry
         self._actor = _ACTOR + node_id
         self._leads = leads
         self._clock = clock
         self._since_s: dict[bytes, tuple[int, float]] = {}
         self._needs_look = True
-        decided.listen(self)
+        registry.listen(self)
 
     def context_decided(self, event: ContextEvent) -> None:
         """Record when a document became read-only; see `ContextListener`."""
@@ -246,18 +243,18 @@ class StaleSealTask:
         """End every read-only state older than `SEALED_S`."""
         oldest_s = self._clock() - SEALED_S
         for guid in [guid for guid, (_, since_s) in self._since_s.items() if since_s < oldest_s]:
-            record = self._decided.info_by_guid(guid)
+            record = self._registry.info_by_guid(guid)
             if record is None or not record.is_sealed:
                 self._since_s.pop(guid, None)
             elif self._leads():
-                await undo_seal(self._decided, record, self._actor)
+                await undo_seal(self._registry, record, self._actor)
 
     async def _scan(self) -> None:
         """Find read-only documents after a start or a snapshot."""
         self._needs_look = False
         after_guid = b""
         while True:
-            page = self._decided.all_documents(after_guid)
+            page = self._registry.all_documents(after_guid)
             for record in page.items:
                 if record.is_sealed:
                     self._since_s.setdefault(record.guid, (record.seal, self._clock()))

@@ -15,9 +15,8 @@ from tallystick.peer.v1.maintenance_pb2 import MaintenanceReply, MaintenanceRequ
 from tallystick.v1 import context_pb2
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.core.contexts import ContextRecord
+from tallystick_node.versions import Since
 
-MAINTENANCE_VERSION: Final = 7
-"""Peer version from which nodes serve `ContextMaintenanceService`."""
 _ANSWER_SHARE: Final = 0.5
 """Share of a call's time that members have to answer. The rest is left for naming those that did not."""
 
@@ -95,8 +94,8 @@ class ContextMaintenance:
         self, record: ContextRecord, tasks: dict[str, MaintenanceRequest], timeout_s: float
     ) -> dict[str, MaintenanceReply | str]:
         """Send each member its task; return the replies or error messages, in the order of the node ids."""
-        if self._version() < MAINTENANCE_VERSION:
-            message = f"this call needs the peer version 1.{MAINTENANCE_VERSION}: upgrade all nodes first"
+        if self._version() < Since.CONTEXT_MAINTENANCE:
+            message = f"this call needs the peer version 1.{Since.CONTEXT_MAINTENANCE}: upgrade all nodes first"
             raise Unavailable(message, reason=Reason.BEHIND)
 
         async def ask(node_id: str) -> MaintenanceReply | str:

@@ -32,8 +32,8 @@ ALLOCATE_S: Final = 5.0
 class ContextReconciler:
     """Keeps the documents of the worker in step with the replicated registry; a `ContextListener`."""
 
-    def __init__(self, decided: ContextRegistry, hub: DocumentHub) -> None:
-        self._decided = decided
+    def __init__(self, registry: ContextRegistry, hub: DocumentHub) -> None:
+        self._registry = registry
         self._hub = hub
         self._records: OrderedDict[bytes, ContextRecord] = OrderedDict()
         self._spares: deque[int] = deque()
@@ -77,7 +77,7 @@ class ContextReconciler:
         """Return the registry record of a document as this node has applied it, from a cache."""
         record = self._records.get(guid)
         if record is None:
-            record = self._decided.info_by_guid(guid)
+            record = self._registry.info_by_guid(guid)
             if record is not None:
                 self._records[guid] = record
                 if len(self._records) > RECORDS_CACHED:
@@ -124,7 +124,7 @@ class ContextReconciler:
         Does nothing if the epoch has ended meanwhile: the next event or comparison handles the one after it.
         """
         document = ContextId(record.guid, record.epoch)
-        base = self._decided.base_of(record.guid, record.epoch)
+        base = self._registry.base_of(record.guid, record.epoch)
         if base is None:
             return
         if record.epoch > FIRST_EPOCH:
@@ -146,7 +146,7 @@ class ContextReconciler:
 
     async def _fresh_writer(self, namespace: str) -> int:
         if not self._spares:
-            given = await self._decided.allocate_writers(
+            given = await self._registry.allocate_writers(
                 namespace, SPARE_WRITERS, actor=f"node:{self._hub.node_id}", timeout_s=ALLOCATE_S
             )
             self._spares.extend(range(given.first, given.first + given.count))
@@ -182,7 +182,7 @@ class ContextReconciler:
             for guid, epoch in listed.items():
                 record = self.record(guid)
                 if record is None:  # a starting node may not have applied its creation yet
-                    if self._decided.was_deleted(guid):
+                    if self._registry.was_deleted(guid):
                         self._hub.on_deleted(guid)
                 elif epoch < record.epoch:
                     self.create_document(record)
@@ -201,11 +201,11 @@ class ContextReconciler:
     async def _create_missing(self, listed: dict[bytes, int], after: bytes, until: bytes | None) -> None:
         """Create the documents of the registry in a range of guids that the worker does not have."""
         while True:
-            page = self._decided.all_documents(after)
+            page = self._registry.all_documents(after)
             for record in page.items:
                 if until is not None and record.guid > until:
                     return
-                if record.guid not in listed and self._decided.base(record.guid):
+                if record.guid not in listed and self._registry.base(record.guid):
                     self.create_document(record)
             if not page.more:
                 return

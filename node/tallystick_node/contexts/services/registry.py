@@ -334,7 +334,7 @@ class ContextRegistry:
                     listener.context_decided(event)
 
 
-async def check_writer(decided: ContextRegistry, writer: int, namespace: str, actor: str, timeout_s: float) -> None:
+async def check_writer(registry: ContextRegistry, writer: int, namespace: str, actor: str, timeout_s: float) -> None:
     """Check that an actor may write under an id. Who has used a drawn id is known to the document only.
 
     Raises:
@@ -343,7 +343,7 @@ async def check_writer(decided: ContextRegistry, writer: int, namespace: str, ac
     """
     if limits.FIRST_DRAWN_WRITER <= writer < limits.DRAWN_WRITERS_END:
         return
-    owner = await decided.owner_of(writer, timeout_s)
+    owner = await registry.owner_of(writer, timeout_s)
     if owner is None or owner.namespace != namespace or owner.actor != actor:
         raise Invalid(
             f"writer id {writer} does not belong to {actor!r}",

@@ -18,16 +18,23 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import TypeAlias
 
-from tallystick.errors import Conflict, Invalid, Reason, TallystickError, Unavailable
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, TallystickError, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
+from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.subscribers import EpochItem, ResyncItem, UpdateItem
 from tallystick_node.contexts.ids import ContextId
+from tallystick_node.contexts.limits import BASE_WRITER, DOCUMENT_BYTES, RESENT_CAUSE, UPDATE_BYTES
 from tallystick_node.contexts.services.limits import RETRY_EVERY_S, RETRY_S
 from tallystick_node.contexts.services.queries import DocumentQueries
-from tallystick_node.contexts.services.resent_edits import ResentEdits, is_fragment
 from tallystick_node.contexts.services.stream_limits import WriterStream
-from tallystick_node.contexts.services.stream_replies import QuorumAcks, StreamReplies
-from tallystick_node.contexts.services.update_pipeline import PendingUpdates, StreamDependencies, UpdatePipeline
+from tallystick_node.contexts.services.update_pipeline import (
+    PendingUpdates,
+    QuorumAcks,
+    StreamDependencies,
+    StreamReplies,
+    UpdatePipeline,
+)
+from tallystick_node.contexts.updates import state_vectors
 from tallystick_node.core.contexts import ContextRecord
 
 Responses: TypeAlias = AsyncGenerator[context_pb2.SyncResponse, None]
@@ -60,14 +67,14 @@ class SyncStream:
         self._opening = opening
         self._outbox = StreamReplies()
         self._window = PendingUpdates()
-        self._questions = DocumentQueries(parts.hub)
+        self._queries = DocumentQueries(parts.hub)
         self._holder = WriterStream(record.guid, opening.incarnation, self._on_writer_taken)
         self._subscription = parts.hub.audience.subscribe(self._document, self._outbox.wake.set)
         self._quorum = QuorumAcks(parts.hub, self._outbox)
         self._editing = UpdatePipeline(
             parts, record, actor, self._holder, self._subscription, self._outbox, self._quorum
         )
-        self._resent = ResentEdits(parts, self._document, actor, opening.state_vector, self._outbox)
+        self._resent = _ResentEdits(parts, self._document, actor, opening.state_vector, self._outbox)
         self._lacking_from: bytes | None = None
         """State vector from which to send a diff, or None if none is due."""
         self._held_state_vector = opening.state_vector
@@ -134,7 +141,7 @@ class SyncStream:
     async def _read(self, requests: AsyncIterator[context_pb2.SyncRequest]) -> None:
         async for request in requests:
             match request.WhichOneof("body"):
-                case "update" if is_fragment(request.update):
+                case "update" if _is_fragment(request.update):
                     await self._resent.take(request.update)
                 case "update":
                     await self._window.put(request.update)
@@ -215,7 +222,7 @@ class SyncStream:
         while not is_begun:
             try:
                 # Authors are left out of a complete document: they would amount to its whole history.
-                diff = self._questions.diff(self._document, state_vector, with_edits=bool(state_vector))
+                diff = self._queries.diff(self._document, state_vector, with_edits=bool(state_vector))
                 async with contextlib.aclosing(diff) as parts:
                     async for part in parts:
                         is_begun = True
@@ -246,3 +253,69 @@ def _part(
         part.cursor.CopyFrom(cursor)
         part.edits.extend(edits)
     return context_pb2.SyncResponse(part=part)
+
+
+def _is_fragment(update: context_pb2.SyncUpdate) -> bool:
+    """Return whether a message is for `_ResentEdits`."""
+    return not update.writer and update.cause == RESENT_CAUSE
+
+
+class _ResentEdits:
+    """Collects and merges the fragments of one stream.
+
+    - They come as one update in fragments, each with the writer id 0 and `RESENT_CAUSE`. An empty one ends it.
+    - The update has edits of any writers, as that of a Yjs client may have, and passes the same checks. It is recorded
+      under the sender's actor with `RESENT_CAUSE`, since its authors are not known any more.
+    - Any failure ends the stream. The replica keeps the edits, and tries again.
+
+    Args:
+        state_vector: of the replica; it names the writers whose edits the replica may bring.
+    """
+
+    def __init__(
+        self, parts: StreamDependencies, document: ContextId, actor: str, state_vector: bytes, outbox: StreamReplies
+    ) -> None:
+        self._parts, self._document, self._actor = parts, document, actor
+        self._state_vector, self._outbox = state_vector, outbox
+        self._data = bytearray()
+
+    async def take(self, fragment: context_pb2.SyncUpdate) -> None:
+        """Add a fragment. After the last one, merge the update and acknowledge it.
+
+        Raises:
+            Refused: the update is too large, or as `DocumentHub.merge`.
+            Unavailable: BEHIND, the document has another epoch, or lacks edits that the update does not bring.
+        """
+        if len(self._data) + len(fragment.update) > DOCUMENT_BYTES:
+            message = f"the edits that are sent again have more than {DOCUMENT_BYTES} bytes"
+            raise Invalid(message, reason=Reason.TOO_LARGE, metadata={"limit": str(DOCUMENT_BYTES)})
+        self._data += fragment.update
+        if fragment.update:
+            return
+        update, self._data = bytes(self._data), bytearray()
+        if fragment.epoch != self._document.epoch or not await self._merge(update, fragment.time_unix_ms):
+            raise Unavailable("the edits that are sent again don't fit this node's document", reason=Reason.BEHIND)
+        self._outbox.ack(fragment.number, context_pb2.ACK_LEVEL_LOCAL, context_pb2.Cursor())
+
+    async def _merge(self, update: bytes, time_unix_ms: int) -> bool:
+        hub = self._parts.hub
+        record = self._parts.following.record(self._document.guid)
+        if record is None:
+            raise NotFound("the context was deleted", reason=Reason.CONTEXT_NOT_FOUND)
+        merge = worker_pb2.Merge(
+            origin=worker_pb2.ORIGIN_WEB,
+            edit=context_pb2.Edit(
+                actor=self._actor, cause=RESENT_CAUSE, time_unix_ms=time_unix_ms, node_id=hub.node_id
+            ),
+            schema=record.schema,
+            web_writers=sorted(state_vectors.decode(self._state_vector).keys() - {BASE_WRITER}),
+            takes_subdocuments=self._parts.is_upgraded(),
+        )
+        while True:
+            if len(update) > UPDATE_BYTES:
+                merge.staged = await hub.upload(self._document.guid, update)
+            else:
+                merge.update = update
+            merged = await hub.merge(self._document, merge, None)
+            if not merged.is_preparation:
+                return not merged.lacks_state_vector

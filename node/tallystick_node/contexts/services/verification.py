@@ -67,9 +67,9 @@ class ReplicaVerification:
     """
 
     def __init__(
-        self, decided: ContextRegistry, compare: Comparison, *, node_id: str, voters: Callable[[], frozenset[str]]
+        self, registry: ContextRegistry, compare: Comparison, *, node_id: str, voters: Callable[[], frozenset[str]]
     ) -> None:
-        self._decided = decided
+        self._registry = registry
         self._compare = compare
         self._node_id = node_id
         self._voters = voters
@@ -127,7 +127,7 @@ class ReplicaVerification:
             if reported[node_id] == reported[first_id]:
                 continue
             for each in await find_differences(answering[first_id], compare, DIFFERENT_FOUND, random.Random(0)):
-                record = self._decided.info_by_guid(each.document.guid)
+                record = self._registry.info_by_guid(each.document.guid)
                 if record is not None and namespace in ("", record.namespace):
                     found[node_id].append((record, each))
         return found
@@ -157,7 +157,7 @@ class ReplicaVerification:
         digest = documents = 0
         for part in range(16):
             for number, (document, each) in enumerate((await list_documents(compare, [bytes([part])])).items()):
-                record = self._decided.info_by_guid(document.guid)
+                record = self._registry.info_by_guid(document.guid)
                 if record is not None and record.namespace == namespace:
                     digest ^= int.from_bytes(each, "big")
                     documents += 1
@@ -169,7 +169,7 @@ class ReplicaVerification:
         after_guid = b""
         read = itertools.count()
         while True:
-            page = self._decided.all_documents(after_guid)
+            page = self._registry.all_documents(after_guid)
             records = [
                 record
                 for record in page.items

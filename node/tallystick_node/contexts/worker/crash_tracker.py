@@ -164,7 +164,7 @@ class CrashTracker:
         self.staged = ChunkedUpdateHashes()
         self._suspicions: OrderedDict[bytes, _Suspicion] = OrderedDict()
         self._updates: OrderedDict[bytes, None] = OrderedDict.fromkeys(updates)
-        self._questions: OrderedDict[bytes, float] = OrderedDict()
+        self._queries: OrderedDict[bytes, float] = OrderedDict()
         self._documents: OrderedDict[bytes, float | None] = OrderedDict()
         """Time until which documents are refused; None: until they are removed."""
         self._quarantined_counts: Counter[bytes] = Counter()
@@ -179,7 +179,7 @@ class CrashTracker:
                 reason=Reason.CONTEXT_DAMAGED,
             )
         is_merge = request.WhichOneof("body") == "merge"
-        if not (self._updates if is_merge else self._questions) or is_harmless(request):
+        if not (self._updates if is_merge else self._queries) or is_harmless(request):
             return None
         found = request_hash(request, self.staged)
         if is_merge:
@@ -189,10 +189,10 @@ class CrashTracker:
                     reason=Reason.MALFORMED_UPDATE,
                     metadata={"sha256": found.hex()},
                 )
-        elif (until_s := self._questions.get(found)) is not None:
+        elif (until_s := self._queries.get(found)) is not None:
             if self._clock() < until_s:
                 return Unavailable("this request crashed the document worker", reason=Reason.CONTEXT_DAMAGED)
-            del self._questions[found]
+            del self._queries[found]
         return None
 
     def send_mode(self, request: Request) -> SendMode:
@@ -294,7 +294,7 @@ class CrashTracker:
             return CrashCause(Kind.DOCUMENT, b"", document, request)
         found = request_hash(request, self.staged)
         if not request.HasField("merge"):
-            _put(self._questions, found, self._clock() + QUESTION_S, CONVICTED)
+            _put(self._queries, found, self._clock() + QUESTION_S, CONVICTED)
             return CrashCause(Kind.QUESTION, found, document, request)
         _put(self._updates, found, None, CONVICTED)
         suspicion.needs_probe = True  # the document is read again, as the crash left it

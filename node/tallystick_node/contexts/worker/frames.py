@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import struct
 from typing import Final
 
 from google.protobuf.message import Message
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from tallystick_node.contexts.worker.limits import FRAME_BYTES
+from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
 
 _LENGTH: Final = struct.Struct(">I")
 _COMPACT_BYTES: Final = 256 * 1024
@@ -79,3 +82,19 @@ class Frames:
         if size_bytes > FRAME_BYTES:
             raise FrameTooLargeError(f"a frame of {size_bytes} bytes")
         return int(size_bytes)
+
+
+# The data keys of an encrypted node, as the first frame to its worker. Other users can read flags, and the environment
+# is passed on to further programs and written to crash reports.
+
+
+def keys_message(data_keys: DataKeys) -> BytesValue:
+    """Return the message with the keys."""
+    keys = [{"key": key.key.hex(), "stored": key.stored.to_json()} for key in data_keys.keys]
+    return BytesValue(value=json.dumps(keys).encode())
+
+
+def read_keys(frame: bytes) -> DataKeys:
+    """Return the keys of that message."""
+    keys = json.loads(BytesValue.FromString(frame).value)
+    return DataKeys(tuple(DataKey(bytes.fromhex(key["key"]), WrappedKey.from_json(key["stored"])) for key in keys))

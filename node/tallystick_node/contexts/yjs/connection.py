@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import OrderedDict
+from collections.abc import Hashable
 from contextlib import suppress
 from typing import Final
 
@@ -19,6 +21,7 @@ from websockets.exceptions import ConnectionClosed
 
 from tallystick.errors import Denied, Invalid, NotFound, QuotaExceeded, Reason, Refused, TallystickError
 from tallystick.v1 import context_pb2
+from tallystick_node.contexts.limits import YJS_REFUSED_CLIENTS, YJS_REFUSED_S
 from tallystick_node.contexts.services.update_pipeline import PendingUpdates
 from tallystick_node.contexts.yjs.messages import (
     BadMessageError,
@@ -126,3 +129,24 @@ async def _keep_alive(socket: ServerConnection, room: Room) -> None:
 async def _send(socket: ServerConnection, message: bytes) -> None:
     with suppress(ConnectionClosed):  # `_listen` notices it after the last message of the client
         await socket.send(message)
+
+
+class RecentRefusals:
+    """Close codes 44xx of the last `YJS_REFUSED_S` seconds, by client and document."""
+
+    def __init__(self) -> None:
+        self._refused: OrderedDict[Hashable, tuple[float, int]] = OrderedDict()
+
+    def add(self, client: Hashable, code: int, now_s: float) -> None:
+        """Record a close code, unless it asks the client to reconnect."""
+        if code // 100 != 44:
+            return
+        self._refused[client] = now_s + YJS_REFUSED_S, code
+        self._refused.move_to_end(client)
+        if len(self._refused) > YJS_REFUSED_CLIENTS:
+            self._refused.popitem(last=False)
+
+    def code_of(self, client: Hashable, now_s: float) -> int | None:
+        """Return the close code of a client that was refused recently, or None."""
+        until_s, code = self._refused.get(client, (now_s, 0))
+        return code if now_s < until_s else None

@@ -7,9 +7,9 @@ import pytest
 
 from tallystick.contexts.changes import Change, ChangeKind
 from tallystick.contexts.edit_changes import changes_of_updates, types_of
-from tallystick.contexts.edit_rows import Row
 from tallystick.contexts.reapply import PendingEdit, Reapplier, Roots
 from tallystick.contexts.replica import LocalEdit, Replica
+from tallystick.contexts.store import Row
 from tallystick.contexts.views import Views
 from tallystick.errors import Corrupt, Invalid, Reason, Unavailable
 

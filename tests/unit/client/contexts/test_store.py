@@ -10,8 +10,8 @@ import pytest
 
 from tallystick.contexts import sqlite_store as local_store_module
 from tallystick.contexts import unsent_edits as outbox_module
-from tallystick.contexts.edit_rows import AckLevel, Row
 from tallystick.contexts.sqlite_store import SqliteStore
+from tallystick.contexts.store import AckLevel, Row
 from tallystick.contexts.unsent_edits import UnsentEdits
 from tallystick.errors import Conflict, Corrupt, Overloaded, Reason
 

@@ -141,7 +141,7 @@ def test_a_panic_of_rust_is_an_answer(asker: Asker, monkeypatch: pytest.MonkeyPa
 
         def unobserve(self, subscription: object) -> None: ...
 
-    loaded = asker.desk._library.peek(context_id().guid)
+    loaded = asker.desk._cache.peek(context_id().guid)
     assert loaded is not None
     monkeypatch.setattr(loaded.crdt, "doc", Panics())
     with pytest.raises(Refused, match="MALFORMED_UPDATE"):

@@ -66,7 +66,7 @@ def test_a_batch_is_one_commit_and_synced(asker: Asker, monkeypatch: pytest.Monk
     requests = [merge_request(replica.set("n", number)) for number in range(50)]
     assert all(response.merged.is_novel for response in asker.desk.handle(requests))
     assert commits.count(True) == 1
-    assert asker.desk._rows._sql.row("PRAGMA synchronous") == (2,)
+    assert asker.desk._database._sql.row("PRAGMA synchronous") == (2,)
 
 
 def test_a_document_is_loaded_from_its_state_and_what_follows(asker: Asker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,12 +74,12 @@ def test_a_document_is_loaded_from_its_state_and_what_follows(asker: Asker, monk
     replica = Replica()
     for number in range(25):
         asker.merge(replica.set("n", number))
-    loaded = asker.desk._library.peek(PLAN)
+    loaded = asker.desk._cache.peek(PLAN)
     assert loaded is not None
     assert loaded.state_number >= 10
     asker.reopen()
     assert asker.json() == b'{"tasks":{"n":24}}'
-    again = asker.desk._library.peek(PLAN)
+    again = asker.desk._cache.peek(PLAN)
     assert again is not None
     assert again.tail_updates < 15
     assert asker.json(at=context_pb2.At(number=5)) == b'{"tasks":{"n":4}}'
@@ -119,7 +119,7 @@ def test_the_history_is_bounded_in_bytes(tmp_path: Path) -> None:
     asker = Asker(tmp_path, history_bytes=50_000)
     while squash(asker).more:
         pass
-    assert asker.desk._rows.document(PLAN).log_bytes <= 55_000  # type: ignore[union-attr]
+    assert asker.desk._database.document(PLAN).log_bytes <= 55_000  # type: ignore[union-attr]
     assert asker.json() == ('{"tasks":{"n":"' + "  29" * 1250 + '"}}').encode()
     asker.desk.close()
 
@@ -190,7 +190,7 @@ def test_after_a_panic_the_document_is_loaded_again(asker: Asker, monkeypatch: p
         def __getattr__(self, name: str) -> object:
             return (lambda _: None) if name == "unobserve" else panic
 
-    loaded = asker.desk._library.peek(PLAN)
+    loaded = asker.desk._cache.peek(PLAN)
     assert loaded is not None
     monkeypatch.setattr(loaded.crdt, "doc", Broken())
     assert asker.json() == b'{"tasks":{"n":1}}'
@@ -273,7 +273,7 @@ def test_damage_that_shows_while_it_runs_is_told_at_the_next_opening(
 
 
 def test_a_newer_format_is_refused(asker: Asker) -> None:
-    asker.desk._rows._sql.execute("PRAGMA user_version = 99")
+    asker.desk._database._sql.execute("PRAGMA user_version = 99")
     with pytest.raises(UnknownFormatError):
         DocumentStore(asker.folder)
 
@@ -341,7 +341,7 @@ def test_without_the_mark_beside_it_or_with_a_damaged_name_it_gets_another(asker
 
 def test_a_database_without_a_name_is_given_one(asker: Asker) -> None:
     asker.merge(Replica().set("a", 1))
-    asker.desk._rows._sql.execute("DROP TABLE log")
+    asker.desk._database._sql.execute("DROP TABLE log")
     asker.reopen()
     assert log_of(asker)
     assert asker.json() == b'{"tasks":{"a":1}}'

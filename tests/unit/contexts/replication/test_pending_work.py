@@ -21,7 +21,7 @@ from tallystick_node.contexts.replication.limits import (
 )
 from tallystick_node.contexts.replication.missing_updates import MissingUpdates, TooManyMissingError
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
-from tallystick_node.contexts.replication.replies import Replies
+from tallystick_node.contexts.replication.receiver import Replies
 from tallystick_node.contexts.services.document_comparison import find_differences, root_of
 from tests.unit.contexts.replication.helpers import compare
 

@@ -317,7 +317,7 @@ async def test_a_quorum_waits_for_the_other_nodes() -> None:
 
 
 async def test_the_acks_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick_node.contexts.services.stream_replies.WAITING_ACKS", 2)
+    monkeypatch.setattr("tallystick_node.contexts.services.update_pipeline.WAITING_ACKS", 2)
     async with stage(("a", "b", "c")) as on, Stream(on) as ann:
         mine = Replica()
         for n in range(5):

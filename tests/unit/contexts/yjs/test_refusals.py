@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallystick_node.contexts.limits import YJS_REFUSED_CLIENTS, YJS_REFUSED_S
-from tallystick_node.contexts.yjs.refusals import RecentRefusals
+from tallystick_node.contexts.yjs.connection import RecentRefusals
 
 
 def test_only_final_codes_are_remembered_and_asking_does_not_prolong_them() -> None:

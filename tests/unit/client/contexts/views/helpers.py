@@ -10,7 +10,7 @@ import pycrdt
 from tallystick._model.json import JSON
 from tallystick.contexts.views import Views
 from tallystick.contexts.views.claims import Claims
-from tallystick.contexts.views.replica_access import Document
+from tallystick.contexts.views.root import Document
 from tests.unit.client.contexts.views.claims_log import Log, Program
 
 FIRST_WRITER = 2**32

@@ -8,7 +8,7 @@ from random import Random
 import pycrdt
 import pytest
 
-from tallystick.contexts import key_index
+from tallystick.contexts import typed_document
 from tallystick.contexts.views import Views
 from tests.unit.client.contexts.test_replica import WRITER, Desk
 
@@ -39,7 +39,7 @@ def edit(desk: Desk, views: Views, rng: Random) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_lookups_agree_with_the_content(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_index, "RESORT_FROM", 2 + seed)
+    monkeypatch.setattr(typed_document, "RESORT_FROM", 2 + seed)
     rng, here, there = Random(seed), Desk(), Desk(WRITER + 1)
     views, theirs = Views(here), Views(there)
     for each in (views, theirs):

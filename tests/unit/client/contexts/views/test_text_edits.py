@@ -6,9 +6,8 @@ from random import Random
 
 import pytest
 
-from tallystick.contexts.views.matching import common_items
 from tallystick.contexts.views.text import RUN_BYTES
-from tallystick.contexts.views.text_edits import text_edits
+from tallystick.contexts.views.text_edits import common_items, text_edits
 from tests.unit.client.contexts.views.helpers import exchange, pair
 
 

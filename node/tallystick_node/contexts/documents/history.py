@@ -1,4 +1,4 @@
-"""Compacts documents in small steps: stores new states, so that they load quickly, and limits their history.
+"""Limits and trims the history of documents, and stores new states in small steps, so that documents load quickly.
 
 The base of a document is a state and its number; the history starts after it. Updates are merged into the base one by
 one: merging encoded updates needs quadratic time.
@@ -24,15 +24,15 @@ class HistoryCompaction:
 
     def __init__(
         self,
-        rows: DocumentDatabase,
-        library: DocumentCache,
+        database: DocumentDatabase,
+        cache: DocumentCache,
         merger: UpdateMerger,
         *,
         history_updates: int = limits.HISTORY_UPDATES,
         history_bytes: int = limits.HISTORY_BYTES,
     ) -> None:
-        self._rows = rows
-        self._library = library
+        self._database = database
+        self._cache = cache
         self._merger = merger
         self._history_updates = history_updates
         self._history_bytes = history_bytes
@@ -46,7 +46,7 @@ class HistoryCompaction:
         """
         for loaded in changed_documents:
             if loaded.needs_state:
-                self._library.mark_changed(loaded)
+                self._cache.mark_changed(loaded)
                 self._merger.store_state(loaded)
                 return
             if self._excess(loaded, own.COMPACT_SLACK) > 0:
@@ -56,7 +56,7 @@ class HistoryCompaction:
     def squash(self, guid: bytes) -> tuple[bool, bool]:
         """Store the state of a document, or move one chunk of its history into its base. Return whether anything was
         done, and whether more remains. Raises as `compact_one`."""
-        loaded = self._library.find(guid)
+        loaded = self._cache.find(guid)
         if loaded is None:
             return False, False
         if self._excess(loaded) > 0:
@@ -64,26 +64,26 @@ class HistoryCompaction:
             return True, self._excess(loaded) > 0
         if loaded.tail_updates < own.STATE_UPDATES:
             return False, False
-        self._library.mark_changed(loaded)
+        self._cache.mark_changed(loaded)
         self._merger.store_state(loaded)
         return True, False
 
     def trim(self, guid: bytes) -> context_pb2.NodeTrim:
         """Make the current state of a document its base, and drop all history. Raises as `compact_one`."""
-        loaded = self._library.find(guid)
+        loaded = self._cache.find(guid)
         if loaded is None:
             return context_pb2.NodeTrim()
         row = loaded.row
         trimmed = context_pb2.NodeTrim(
-            bytes_before=row.log_bytes + self._rows.state_bytes(row.life), updates=row.number - row.base_number
+            bytes_before=row.log_bytes + self._database.state_bytes(row.life), updates=row.number - row.base_number
         )
         if trimmed.updates:
-            self._library.mark_changed(loaded)
+            self._cache.mark_changed(loaded)
             self._merger.store_state(loaded)
-            self._rows.remove_log_upto(row.life, row.number)
-            self._rows.drop_states(row.life, -1, row.number)
+            self._database.remove_log_upto(row.life, row.number)
+            self._database.drop_states(row.life, -1, row.number)
             row.base_number, row.log_bytes = row.number, 0
-        trimmed.bytes_after = self._rows.state_bytes(row.life)
+        trimmed.bytes_after = self._database.state_bytes(row.life)
         return trimmed
 
     def _excess(self, loaded: LoadedDocument, slack: int = 0) -> int:
@@ -103,14 +103,14 @@ class HistoryCompaction:
         row = loaded.row
         upto = row.base_number + min(self._excess(loaded), own.COMPACT_UPDATES)
         try:
-            crdt = self._library.at(row, upto)
+            crdt = self._cache.at(row, upto)
             state = crdt.encode()
         except (RowDamagedError, CrdtError) as error:
             raise stop_for_damage(loaded.id.guid) from error
-        self._library.mark_changed(loaded)
-        self._rows.put_state(row.life, upto, state)
-        row.log_bytes = max(0, row.log_bytes - self._rows.remove_log_upto(row.life, upto))
-        self._rows.drop_states(row.life, -1, upto)
+        self._cache.mark_changed(loaded)
+        self._database.put_state(row.life, upto, state)
+        row.log_bytes = max(0, row.log_bytes - self._database.remove_log_upto(row.life, upto))
+        self._database.drop_states(row.life, -1, upto)
         row.base_number = upto
         if loaded.state_number < upto:  # the state it was loaded from, if any, is deleted
-            self._library.drop(loaded.id.guid)
+            self._cache.drop(loaded.id.guid)
