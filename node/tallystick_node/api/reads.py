@@ -17,7 +17,7 @@ from tallystick_node.services.replicated_log import Consistency, ReadOptions, pa
 from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.checkpoint_search import Range, Search
-from tallystick_node.storage.state.points import At, AtCheckpoint, AtSeq, AtTime, Head
+from tallystick_node.storage.state.queries import At, AtCheckpoint, AtSeq, AtTime, Head
 from tallystick_node.storage.state.timelines import Span
 
 

@@ -1,1 +1,1 @@
-"""Encode commands and mutations as bytes of the replicated log, and decode them."""
+"""Commands and mutations as bytes of the replicated log, and the fingerprints by which retries are recognized."""

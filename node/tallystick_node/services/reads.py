@@ -22,8 +22,7 @@ from tallystick_node.services.visible import Rights, VisibleLogs, unrestricted, 
 from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.state.checkpoint_search import Found, Search
 from tallystick_node.storage.state.events import event_bytes
-from tallystick_node.storage.state.points import At, Head, StateRead
-from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.storage.state.queries import At, Head, StateQueries, StateRead
 from tallystick_node.storage.state.replays import StateReader, Wanted
 from tallystick_node.storage.state.timelines import Span, Timeline
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.files import AppendFile, FileSystem, RealFiles
-from tallystick_node.storage.state.applied_mark import SUFFIX as MARK_SUFFIX
+from tallystick_node.storage.state.committing import SUFFIX as MARK_SUFFIX
 from tallystick_node.storage.state.database import Database
 
 SECTOR_BYTES: Final = 512

@@ -18,8 +18,8 @@ from tallystick_node.storage import limits
 from tallystick_node.storage.pages import AFTER_ANY_NAME, NameRange
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import own_mutation
-from tallystick_node.storage.state.rows.leases import LEASE_SELECT, lease_of
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.leases import LEASE_SELECT, lease_of
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 
 LONG_LOG: Final = "?"
 """In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""

@@ -8,7 +8,7 @@ from tallystick_node.core.types import MAIN, LogRecord
 from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import SqliteConnection
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 
 
 class SqlAgentDeletionTables:

@@ -16,9 +16,9 @@ from tallystick_node.core.logs import CheckpointEvent, MutationEvent
 from tallystick_node.core.types import LogRecord
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of
 from tallystick_node.storage.state.events import MUTATION_SELECT, mutation_of
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 
 
 class AncestrySegment(NamedTuple):

@@ -11,14 +11,25 @@ single states are.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
+from typing import Final
 
 from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.retention import Anchor, KeptState, Point
+from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import AncestrySegment, find_mutation_at
-from tallystick_node.storage.state.rows.retention import KEPT_SELECT, POINT_SELECT, anchor_of, kept_of, point_of
+
+ANCHOR_UPSERT: Final = "INSERT OR REPLACE INTO anchors VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+KEPT_UPSERT: Final = "INSERT OR REPLACE INTO kept_states VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+
+KEPT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum, state FROM kept_states"
+"""Start of each query whose rows `kept_of` reads."""
+
+POINT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum FROM kept_states"
+"""Start of each query whose rows `point_of` reads."""
 
 _START = Point(0, 0, 0, NO_HASH)
 
@@ -87,6 +98,58 @@ def kept_state(sql: SqliteConnection, log_number: int, seq: int) -> KeptState | 
             sql.path, f"log {log_number}: a lookup of a stored state returned that of another log"
         )
     return kept
+
+
+def anchor_of(sql: SqliteConnection, row: Row) -> tuple[int, Anchor]:
+    """Return a log's number and anchor. All functions that read rows raise DatabaseDamagedError if one is damaged."""
+    *columns, stored = row
+    check_sum(sql.path, "an anchor", stored, *columns)
+    log, seq, position, time_unix_ms, hash_, digest, *rest = columns
+    return log, Anchor(Point(seq, position, time_unix_ms, hash_), digest, *rest)
+
+
+def anchor_row(log_number: int, anchor: Anchor) -> tuple[Value, ...]:
+    point = anchor.point
+    row = (
+        log_number,
+        point.seq,
+        point.position,
+        point.time_unix_ms,
+        point.hash,
+        anchor.digest,
+        anchor.mutations,
+        anchor.size_bytes,
+        anchor.first_position,
+        anchor.compacted_position,
+    )
+    return (*row, row_sum(*row))
+
+
+def point_of(sql: SqliteConnection, row: Row) -> tuple[int, Point]:
+    """Return a log's number and a point whose state is retained."""
+    *columns, stored = row
+    check_sum(sql.path, "a stored state", stored, *columns)
+    log, seq, position, time_unix_ms, hash_, _ = columns
+    return log, Point(seq, position, time_unix_ms, hash_)
+
+
+def kept_of(sql: SqliteConnection, row: Row) -> tuple[int, KeptState]:
+    """Return a log's number and a retained state."""
+    *columns, state = row
+    log, point = point_of(sql, tuple(columns))
+    digest = columns[5]
+    if type(state) is not bytes or hashlib.sha256(state).digest() != digest:
+        raise DatabaseDamagedError(
+            sql.path, f"log {log}: the stored state at seq {point.seq} does not match its checksum"
+        )
+    return log, KeptState(point, digest, state)
+
+
+def kept_row(log_number: int, kept: KeptState) -> tuple[Value, ...]:
+    """Return the row for a retained state. Its digest covers the state, and its checksum the other columns."""
+    point = kept.point
+    head = (log_number, point.seq, point.position, point.time_unix_ms, point.hash, kept.digest)
+    return (*head, kept.state, row_sum(*head))
 
 
 def _covers(sql: SqliteConnection, line: Sequence[AncestrySegment], seq: int) -> bool:

@@ -1,4 +1,8 @@
-"""Tables of branches in SQLite, and their verification. Buffered rows are written before each query."""
+"""Tables of branches in SQLite, and their verification. Buffered rows are written before each query.
+
+A branch also has a row in `logs`, like any log, and `logs.py` reads both together. The event of its deletion has a row
+in `deletions`, like that of an agent.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +13,10 @@ from typing import Final
 from tallystick_node.core.causality import Place
 from tallystick_node.core.hashing import NO_HASH
 from tallystick_node.core.types import LogRecord
+from tallystick_node.storage.checksums import row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import (
     AncestrySegment,
     ancestry,
@@ -20,7 +25,29 @@ from tallystick_node.storage.state.ancestry import (
     own_mutation,
 )
 from tallystick_node.storage.state.anchors import oldest_seq, point_at
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
+
+_UNPAIRED: Final = {
+    "a branch": "SELECT 1 FROM branches AS b LEFT JOIN logs AS l ON l.number = b.log"
+    " LEFT JOIN events AS e ON e.position = b.fork_position AND e.kind = 7 AND e.log = b.log"
+    " AND e.seq = b.fork_seq WHERE l.number IS NULL OR e.kind IS NULL LIMIT 1",
+    "the event of a branch": "SELECT 1 FROM events AS e LEFT JOIN branches AS b ON b.log = e.log"
+    " WHERE e.kind = 7 AND b.log IS NULL LIMIT 1",
+    "the event of a branch's end": "SELECT 1 FROM events AS e LEFT JOIN deletions AS d ON d.position = e.position"
+    " WHERE e.kind = 8 AND d.position IS NULL LIMIT 1",
+}
+"""Queries that find rows without their matching row in another table."""
+
+BRANCH_TABLES: Final = (
+    """CREATE TABLE branches (
+        log INTEGER PRIMARY KEY,
+        parent INTEGER NOT NULL, fork_seq INTEGER NOT NULL, fork_position INTEGER NOT NULL, sum INTEGER NOT NULL)
+        STRICT""",
+    "CREATE INDEX branches_by_parent ON branches (parent, log)",
+)
+"""Tables of branches, added in format 4."""
+
+BRANCH_INSERT: Final = "INSERT INTO branches VALUES (?, ?, ?, ?, ?)"
 
 
 class SqlBranchTables:
@@ -102,18 +129,6 @@ class SqlBranchTables:
         return ancestry(self._sql, log)
 
 
-_UNPAIRED: Final = {
-    "a branch": "SELECT 1 FROM branches AS b LEFT JOIN logs AS l ON l.number = b.log"
-    " LEFT JOIN events AS e ON e.position = b.fork_position AND e.kind = 7 AND e.log = b.log"
-    " AND e.seq = b.fork_seq WHERE l.number IS NULL OR e.kind IS NULL LIMIT 1",
-    "the event of a branch": "SELECT 1 FROM events AS e LEFT JOIN branches AS b ON b.log = e.log"
-    " WHERE e.kind = 7 AND b.log IS NULL LIMIT 1",
-    "the event of a branch's end": "SELECT 1 FROM events AS e LEFT JOIN deletions AS d ON d.position = e.position"
-    " WHERE e.kind = 8 AND d.position IS NULL LIMIT 1",
-}
-"""Queries that find rows without their matching row in another table."""
-
-
 def check_branches(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a branch is damaged, or its parent or its event is missing."""
     for what, query in _UNPAIRED.items():
@@ -125,3 +140,8 @@ def check_branches(sql: SqliteConnection) -> None:
             line = ancestry(sql, log)
             if log.seq and log.seq == log.fork_seq and point_at(sql, line, log.seq).hash != log.hash:
                 raise DatabaseDamagedError(sql.path, f"log {log.number}: its record and its parent do not match")
+
+
+def branch_row(log: LogRecord) -> tuple[Value, ...]:
+    row = (log.number, log.parent, log.fork_seq, log.fork_position)
+    return (*row, row_sum(*row))

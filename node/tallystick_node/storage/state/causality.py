@@ -14,6 +14,7 @@ mutations.
 from __future__ import annotations
 
 import heapq
+import zlib
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -23,19 +24,43 @@ from tallystick_node.core import checks
 from tallystick_node.core.causality import Observation, Place
 from tallystick_node.core.retention import Point
 from tallystick_node.core.types import LogRecord, Target
+from tallystick_node.storage.checksums import check_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
-from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import ancestry, find_log_numbered, load_log_by_number
 from tallystick_node.storage.state.anchors import has_state_only, is_readable, load_anchor, oldest_seq, point_at
-from tallystick_node.storage.state.rows.causality import (
-    OBSERVATION_INSERT,
-    OBSERVATION_SELECT,
-    observation_of,
-    observation_row,
-)
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.tables import SqlTables
+
+OBSERVATION_TABLES: Final = (
+    """CREATE TABLE observations (
+        log INTEGER NOT NULL, other INTEGER NOT NULL, seq INTEGER NOT NULL, other_seq INTEGER NOT NULL,
+        other_position INTEGER NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (log, other, seq)) STRICT, WITHOUT ROWID""",
+)
+"""Tables of observations, added in format 4.
+
+A row with a negative `other` is a merge of that log. It needs no format of its own: copies of the database must be
+readable for older nodes, and there is none left when the first merge is recorded.
+
+A row is deleted with the log that made the observation. The observed log may have been deleted before; its number is
+not used again.
+"""
+
+OBSERVATION_SELECT: Final = "SELECT log, other, seq, other_seq, other_position, sum FROM observations"
+"""Start of each query whose rows `observation_of` reads."""
+
+OBSERVATION_INSERT: Final = "INSERT INTO observations VALUES (?, ?, ?, ?, ?, ?)"
+
+_FORGET: Final = (
+    "DELETE FROM observations WHERE log = ? AND seq < ? AND EXISTS (SELECT 1 FROM observations AS later"
+    " WHERE later.log = observations.log AND later.other = observations.other AND later.seq > observations.seq"
+    " AND later.seq <= ?)"
+)
+
+LOOK_OBSERVATIONS: Final = 500
+"""Approximate number of observations in one step of the search."""
 
 
 class SqlObservationTables:
@@ -94,6 +119,25 @@ def check_observations(sql: SqliteConnection) -> None:
         raise DatabaseDamagedError(sql.path, f"observations of log {logless[0]} exist, but the log does not")
 
 
+def observation_of(sql: SqliteConnection, row: Row) -> Observation:
+    """Return an observation from its row. Raises DatabaseDamagedError if the row does not match its checksum."""
+    *columns, stored = row
+    check_sum(sql.path, "a row with observed logs", stored, *columns)
+    return Observation(*columns)
+
+
+def observation_row(observation: Observation) -> tuple[Value, ...]:
+    return (*observation, zlib.crc32(repr([*observation]).encode()))  # the same as `row_sum`, for integers alone
+
+
+def forget_observations(sql: SqliteConnection, log_number: int, seq: int) -> None:
+    """Remove the observations of a log's mutations before `seq`, except the newest one of each other log.
+
+    So everything that the writer of the mutation at `seq` knew is still stored.
+    """
+    sql.execute(_FORGET, (log_number, seq, seq))
+
+
 def _check_order(sql: SqliteConnection, found: Observation) -> None:
     """Check that the observed mutation was committed before its reader, as far as both are retained."""
     query = "SELECT position FROM events WHERE kind = 1 AND log = ? AND seq = ?"
@@ -103,10 +147,6 @@ def _check_order(sql: SqliteConnection, found: Observation) -> None:
         raise DatabaseDamagedError(
             sql.path, f"log {found.log}: the observations at seq {found.seq} do not match its mutation"
         )
-
-
-LOOK_OBSERVATIONS: Final = 500
-"""Approximate number of observations in one step of the search."""
 
 
 @dataclass(frozen=True, slots=True)

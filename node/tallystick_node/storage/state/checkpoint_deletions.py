@@ -20,8 +20,8 @@ from tallystick_node.storage.checksums import checksum_names, event_sum, row_sum
 from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import ancestry, newest_checkpoint, own_mutation
 from tallystick_node.storage.state.anchors import kept_state, point_at
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_body
 from tallystick_node.storage.state.events import CHECKPOINT_REMAINS, REMAINS_SELECT, event_of
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_body
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.tables import SqlTables

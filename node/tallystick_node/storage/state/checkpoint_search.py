@@ -15,8 +15,8 @@ from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection
 from tallystick_node.storage.state.ancestry import AncestrySegment
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of
 from tallystick_node.storage.state.events import event_bytes
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of
 
 
 class Range(NamedTuple):

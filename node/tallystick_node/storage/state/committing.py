@@ -6,7 +6,7 @@ Rows that are not committed yet are buffered in memory (`SqlTables`), and no tra
 - The core reads buffered rows from memory. Any other use of the connection commits them first.
 - If an `apply` writes rows that cannot be buffered, it is committed with everything that was buffered.
 - A failed `apply` does not affect earlier ones: their rows stay buffered.
-- Each `apply` that is not committed records its last entry (`applied_mark.py`), so that a killed node applies the same
+- Each `apply` that is not committed records its last entry (`AppliedMark`), so that a killed node applies the same
   entries again when it starts. Otherwise it would not notice if the other nodes lost them.
 - Reads work on a full disk too: they see the buffered rows in a transaction that is rolled back before the next
   `apply`.
@@ -14,17 +14,26 @@ Rows that are not committed yet are buffered in memory (`SqlTables`), and no tra
 
 from __future__ import annotations
 
+import os
+import struct
 import threading
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from tallystick_node.storage import limits
-from tallystick_node.storage.errors import DiskFullError
+from tallystick_node.storage.errors import DiskFailedError, DiskFullError
 from tallystick_node.storage.sqlite import SqliteConnection
-from tallystick_node.storage.state.applied_mark import AppliedMark
 from tallystick_node.storage.state.meta import AppliedState, save_meta
 from tallystick_node.storage.state.tables import SqlTables, WaitingRows
+
+SUFFIX: Final = "-applied"
+"""Added to the name of the database."""
+
+_ENTRY: Final = struct.Struct(">QQ")
+_SUM: Final = struct.Struct(">I")
 
 
 class Reached(NamedTuple):
@@ -33,6 +42,48 @@ class Reached(NamedTuple):
     entry_index: int
     term: int
     digest: bytes
+
+
+class AppliedEntry(NamedTuple):
+    """Index and term of a Raft entry."""
+
+    entry_index: int
+    term: int
+
+
+class AppliedMark:
+    """A small file beside the database that names the last applied entry. It is never synced, like the database.
+
+        8 bytes   index of the entry, big-endian
+        8 bytes   its term
+        4 bytes   CRC-32 of the 16 bytes before
+
+    Its methods raise OSError; the constructor raises as `Database.open`.
+    """
+
+    def __init__(self, database: Path) -> None:
+        path = database.with_name(database.name + SUFFIX)
+        try:
+            self._fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        except OSError as error:
+            raise DiskFailedError(path, error.strerror or str(error)) from error
+
+    def read(self) -> AppliedEntry | None:
+        """Return the recorded entry, or None if the file is new or damaged."""
+        data = os.pread(self._fd, _ENTRY.size + _SUM.size, 0)
+        entry = data[: _ENTRY.size]
+        if data[_ENTRY.size :] != _SUM.pack(zlib.crc32(entry)) or len(entry) < _ENTRY.size:
+            return None
+        return AppliedEntry(*_ENTRY.unpack(entry))
+
+    def write(self, entry_index: int, term: int) -> None:
+        """Replace the recorded entry. The file keeps it when the process is killed."""
+        entry = _ENTRY.pack(entry_index, term)
+        os.pwrite(self._fd, entry + _SUM.pack(zlib.crc32(entry)), 0)
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._fd)
 
 
 class Committing:

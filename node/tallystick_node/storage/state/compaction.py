@@ -16,8 +16,8 @@ from tallystick_node.core.types import LogRecord
 from tallystick_node.storage.checksums import check_sum, checksum_names, event_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.state.causality import forget_observations
 from tallystick_node.storage.state.events import MUTATION_SELECT, mutation_of
-from tallystick_node.storage.state.rows.causality import forget_observations
 
 _MUTATION: Final = 1
 

@@ -6,39 +6,73 @@ are few. `epoch` is the generation of a document, and its base is the content th
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Generator, Sequence
 from contextlib import closing
+from dataclasses import astuple
 from itertools import pairwise
 from typing import Final, NamedTuple, TypeVar
 
 from tallystick_node.core import limits
 from tallystick_node.core.contexts import ContextRecord, DeletedContext, VersionRecord, WriterIdsEvent
-from tallystick_node.storage.checksums import check_sum
+from tallystick_node.core.types import Target
+from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page, take_page
-from tallystick_node.storage.sqlite import Row, SqliteConnection
-from tallystick_node.storage.state.rows.contexts import (
-    CONTEXT_SELECT,
-    DELETION_SELECT,
-    VERSION_SELECT,
-    WRITERS_SELECT,
-    base_row,
-    check_content,
-    context_of,
-    context_row,
-    deletion_of,
-    deletion_row,
-    version_of,
-    version_row,
-    writers_of,
-    writers_row,
-)
+from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 
 _CONTEXT_UPSERT: Final = (
     "INSERT INTO contexts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (guid) DO UPDATE SET"
     " epoch = excluded.epoch, seal = excluded.seal, changed_unix_ms = excluded.changed_unix_ms,"
     " position = excluded.position, schema = excluded.schema, sum = excluded.sum"
 )
+
+CONTEXT_TABLES: Final = (
+    """CREATE TABLE contexts (
+        guid BLOB PRIMARY KEY,
+        namespace TEXT NOT NULL, name TEXT NOT NULL, epoch INTEGER NOT NULL, seal INTEGER NOT NULL,
+        actor TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, changed_unix_ms INTEGER NOT NULL,
+        position INTEGER NOT NULL, fingerprint BLOB NOT NULL, schema BLOB NOT NULL, sum INTEGER NOT NULL,
+        UNIQUE (namespace, name)) STRICT""",
+    """CREATE TABLE bases (
+        guid BLOB PRIMARY KEY, epoch INTEGER NOT NULL, base BLOB NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE context_deletions (
+        position INTEGER PRIMARY KEY,
+        namespace TEXT NOT NULL, name TEXT NOT NULL, guid BLOB NOT NULL UNIQUE, sum INTEGER NOT NULL) STRICT""",
+    "CREATE INDEX context_deletions_by_name ON context_deletions (namespace, name, position)",
+    """CREATE TABLE writers (
+        first INTEGER PRIMARY KEY,
+        count INTEGER NOT NULL, namespace TEXT NOT NULL, actor TEXT NOT NULL, position INTEGER NOT NULL,
+        sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE versions (
+        position INTEGER PRIMARY KEY,
+        guid BLOB NOT NULL, name TEXT NOT NULL, epoch INTEGER NOT NULL, cursor BLOB NOT NULL,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL, checkpoint TEXT NOT NULL,
+        actor TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, digest BLOB NOT NULL, size_bytes INTEGER NOT NULL,
+        content BLOB NOT NULL, sum INTEGER NOT NULL,
+        UNIQUE (guid, name)) STRICT""",
+)
+"""Tables of shared contexts, added in format 3."""
+
+CONTEXT_SELECT: Final = (
+    "SELECT guid, namespace, name, epoch, seal, actor, time_unix_ms, changed_unix_ms, position, fingerprint, schema,"
+    " sum FROM contexts"
+)
+"""Start of each query whose rows `context_of` reads."""
+
+DELETION_SELECT: Final = "SELECT position, namespace, name, guid, sum FROM context_deletions"
+"""Start of each query whose rows `deletion_of` reads."""
+
+VERSION_SELECT: Final = (
+    "SELECT position, guid, name, epoch, cursor, namespace, agent, branch, checkpoint, actor, time_unix_ms, digest,"
+    " size_bytes, sum FROM versions"
+)
+"""Start of each query whose rows `version_of` reads."""
+
+WRITERS_SELECT: Final = "SELECT first, count, namespace, actor, position, sum FROM writers"
+"""Start of each query whose rows `writers_of` reads."""
+
+_NO_TARGET: Final = ("", "", "")
 
 
 class SqlContextTables:
@@ -239,3 +273,78 @@ class ContextQueries:
         """Raise DatabaseDamagedError if keys are not ascending: a damaged page may return other rows, or one twice."""
         if any(before >= after for before, after in pairwise(keys)):
             raise DatabaseDamagedError(self._sql.path, "the contexts are not in order")
+
+
+def context_of(sql: SqliteConnection, row: Row) -> ContextRecord:
+    """Return a context from its row. All functions that read rows raise DatabaseDamagedError if the row is damaged."""
+    *columns, stored = row
+    check_sum(sql.path, "the record of a context", stored, *columns)
+    return ContextRecord(*columns)
+
+
+def context_row(record: ContextRecord) -> tuple[Value, ...]:
+    return _summed(astuple(record))
+
+
+def deletion_of(sql: SqliteConnection, row: Row) -> DeletedContext:
+    *columns, stored = row
+    check_sum(sql.path, "the deletion of a context", stored, *columns)
+    return DeletedContext(*columns)
+
+
+def deletion_row(deletion: DeletedContext) -> tuple[Value, ...]:
+    return _summed(astuple(deletion))
+
+
+def version_of(sql: SqliteConnection, row: Row) -> VersionRecord:
+    """Return a version without its content, which the checksum doesn't cover: it has a digest."""
+    *columns, stored = row
+    check_sum(sql.path, "a version of a context", stored, *columns)
+    position, guid, name, epoch, cursor, *target = columns[:8]
+    named = Target(*target) if tuple(target) != _NO_TARGET else None
+    return VersionRecord(position, guid, name, epoch, cursor, named, *columns[8:])
+
+
+def version_row(version: VersionRecord, content: bytes) -> tuple[Value, ...]:
+    columns: tuple[Value, ...] = (
+        version.position,
+        version.guid,
+        version.name,
+        version.epoch,
+        version.cursor,
+        *(version.target or _NO_TARGET),
+        version.checkpoint,
+        version.actor,
+        version.time_unix_ms,
+        version.digest,
+        version.size_bytes,
+    )
+    return (*columns, content, row_sum(*columns))
+
+
+def check_content(sql: SqliteConnection, version: VersionRecord, content: bytes) -> bytes:
+    """Return the content of a version after verifying its digest."""
+    if type(content) is not bytes or hashlib.sha256(content).digest() != version.digest:
+        raise DatabaseDamagedError(
+            sql.path, f"the content of the version at position {version.position} does not match its hash"
+        )
+    return content
+
+
+def writers_of(sql: SqliteConnection, row: Row) -> tuple[int, int, str, str, int]:
+    """Return a range of writer ids: first, count, namespace, actor, position."""
+    first, count, namespace, actor, position, stored = row
+    check_sum(sql.path, "a range of writer ids", stored, first, count, namespace, actor, position)
+    return first, count, namespace, actor, position
+
+
+def writers_row(event: WriterIdsEvent) -> tuple[Value, ...]:
+    return _summed((event.first, event.count, event.namespace, event.actor, event.position))
+
+
+def base_row(guid: bytes, epoch: int, base: bytes) -> tuple[Value, ...]:
+    return _summed((guid, epoch, base))
+
+
+def _summed(row: tuple[Value, ...]) -> tuple[Value, ...]:
+    return (*row, row_sum(*row))

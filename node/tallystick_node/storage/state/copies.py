@@ -18,12 +18,12 @@ from tallystick_node.storage.checksums import check_sum, checksum_names, event_s
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry, mutations_after
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of
 from tallystick_node.storage.state.events import MUTATION, find_event
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of
-from tallystick_node.storage.state.rows.payloads import check_reference, reference_row
-from tallystick_node.storage.state.rows.schemas import STATE_VERSION_SELECT, state_version_of
-from tallystick_node.storage.state.rows.steps import STEP_COLUMNS, TURN_SELECT, step_of, turn_of
+from tallystick_node.storage.state.payloads import check_reference, reference_row
+from tallystick_node.storage.state.schemas import STATE_VERSION_SELECT, state_version_of
 from tallystick_node.storage.state.snapshots import marks_of_branch
+from tallystick_node.storage.state.steps import STEP_COLUMNS, TURN_SELECT, step_of, turn_of
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.tables import SqlTables

@@ -23,16 +23,13 @@ from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.errors import DiskFullError, StorageError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.sqlite import SqliteConnection, close_on_error
-from tallystick_node.storage.state.applied_mark import AppliedEntry, AppliedMark
-from tallystick_node.storage.state.background_work import BackgroundWork
-from tallystick_node.storage.state.committing import Committing, Reached
-from tallystick_node.storage.state.export import ExportStoppedError, SnapshotFile, export
+from tallystick_node.storage.state.committing import AppliedEntry, AppliedMark, Committing, Reached
+from tallystick_node.storage.state.export import ExportStoppedError, SnapshotFile, export, rewrite
 from tallystick_node.storage.state.lost_events import EventMark, newest_events
 from tallystick_node.storage.state.meta import RecentDigests, load_members, load_meta, save_members
 from tallystick_node.storage.state.past_states import PastStates, changed_logs, rebuild_cost, rebuild_state
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.rebuild import RebuiltState
-from tallystick_node.storage.state.rewrite import rewrite
 from tallystick_node.storage.state.sql_schema import open_sql, prepare
 from tallystick_node.storage.state.tables import SqlTables
 from tallystick_node.storage.state.verify import verify
@@ -46,6 +43,7 @@ Entry: TypeAlias = tuple[int, int, Sequence[Command], bytes | None]
 
 _BUSY_TIMEOUT_S: Final = 30.0
 _EXPORT_BUSY_TIMEOUT_S: Final = 1.0
+
 _FREE_PER_WAL: Final = 4
 """The WAL may use one byte for this many bytes of free disk space."""
 
@@ -79,7 +77,7 @@ class Database:
         self._tables = SqlTables(sql, state_cache_bytes=state_cache_bytes)
         self.reads = StateQueries(sql, self._tables, PastStates(self.rebuild))
         self._digests = RecentDigests()
-        self._others = BackgroundWork()
+        self._background = _BackgroundWork()
         self._exporting = threading.Lock()
         self._checkpointing = WalCheckpoint(path)
         self._one_checkpoint = threading.Lock()
@@ -228,7 +226,7 @@ class Database:
             DiskFullError: there is no space; the data stays in the WAL.
             DatabaseDamagedError: the database is damaged; the node must stop.
         """
-        with self._others.track() as may_work, self._one_checkpoint:
+        with self._background.track() as may_work, self._one_checkpoint:
             if may_work:
                 self._checkpoint()
 
@@ -241,16 +239,16 @@ class Database:
             DatabaseDamagedError: the database is damaged.
         """
         with self._copying() as sql:
-            return export(sql, target, lambda: self._others.is_paused)
+            return export(sql, target, lambda: self._background.is_paused)
 
     def rewrite(self, target: Path) -> None:
         """As `export`, but copy only the rows, without anything that is left of deleted ones."""
         with self._copying() as sql:
-            rewrite(sql, target, lambda: self._others.is_paused)
+            rewrite(sql, target, lambda: self._background.is_paused)
 
     @contextmanager
     def _copying(self) -> Iterator[SqliteConnection]:
-        with self._others.track() as may_work, self._exporting:
+        with self._background.track() as may_work, self._exporting:
             if not may_work:
                 raise ExportStoppedError(f"{self.path} is being replaced")
             with closing(open_sql(self.path, busy_timeout_s=_EXPORT_BUSY_TIMEOUT_S)) as sql:
@@ -285,22 +283,22 @@ class Database:
         Raises:
             DatabaseDamagedError: the database is damaged.
         """
-        with self._others.track() as may_work:
+        with self._background.track() as may_work:
             if not may_work:
                 return None
             with closing(open_sql(self.path, busy_timeout_s=_EXPORT_BUSY_TIMEOUT_S)) as sql:
-                return rebuild_state(sql, log_number, seq, hash_, lambda: self._others.is_paused)
+                return rebuild_state(sql, log_number, seq, hash_, lambda: self._background.is_paused)
 
     def pause_and_wait(self) -> None:
         """Stop exports and wait for a running checkpoint. New ones are refused until `adopt` or `resume`.
 
         `adopt` does the same; calling this on another thread first avoids blocking the event loop.
         """
-        self._others.pause_and_wait()
+        self._background.pause_and_wait()
 
     def resume(self) -> None:
         """Allow exports and checkpoints again."""
-        self._others.resume()
+        self._background.resume()
 
     def adopt(self, move: Callable[[], None]) -> None:
         """Replace the database file by calling `move`, and open the new one. `reads` stays the same object.
@@ -391,6 +389,44 @@ class Database:
             results.append(applied)
             digests.append(digest)
         return results, digests
+
+
+class _BackgroundWork:
+    """Counts the threads that use a database, to pause them while its file is replaced. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._running = 0
+        self._is_paused = False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether running work should stop."""
+        return self._is_paused
+
+    @contextmanager
+    def track(self) -> Iterator[bool]:
+        """Count the block as running work. Yields False if it must not start."""
+        with self._changed:
+            may_work = not self._is_paused
+            self._running += may_work
+        try:
+            yield may_work
+        finally:
+            with self._changed:
+                self._running -= may_work
+                self._changed.notify_all()
+
+    def pause_and_wait(self) -> None:
+        """Refuse new work, and wait until none is running."""
+        with self._changed:
+            self._is_paused = True
+            self._changed.wait_for(lambda: self._running == 0)
+
+    def resume(self) -> None:
+        """Allow work again."""
+        with self._changed:
+            self._is_paused = False
 
 
 def _file_size(path: Path) -> int:

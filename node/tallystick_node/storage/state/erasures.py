@@ -20,8 +20,8 @@ from tallystick_node.core.types import LogRecord
 from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
 from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
-from tallystick_node.storage.state.rows.payloads import PAYLOAD_SELECT, payload_of
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.payloads import PAYLOAD_SELECT, payload_of
 
 _ROW: Final = (0, "erasures")
 _ERASED_KEYS: Final = -1

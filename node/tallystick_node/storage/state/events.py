@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import cache
 from itertools import chain
-from typing import Any, Final, TypeAlias, TypeVar, cast, get_type_hints
+from typing import Any, Final, TypeAlias, cast, get_type_hints
 
 import orjson
 
@@ -25,12 +25,10 @@ from tallystick_node.encoding.mutations import mutations_before
 from tallystick_node.storage.checksums import check_event, event_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_of
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT, checkpoint_of, checkpoint_remains_of
 
 StoredEvent: TypeAlias = tuple[int, int, int, int, int, str, bytes | bytearray, bytes | bytearray, int]
 """The columns of `events`."""
-
-_EventT = TypeVar("_EventT", bound=Event)
 
 MUTATION: Final = EVENTS[MutationEvent].kind
 """Value of `events.kind` for a mutation. Queries must contain the number itself to use the partial index."""
@@ -84,7 +82,7 @@ def event_of(sql: SqliteConnection, row: Row) -> Event:
     if kind == CHECKPOINT_REMAINS:
         return checkpoint_remains_of(position, target, seq, time_unix_ms, actor, hash_, body)
     if kind != _CHECKPOINT and kind in _CLASSES:
-        return decode_event(_CLASSES[kind], tuple(columns), target)
+        return decode_event(tuple(columns), target)
     found = sql.row(f"{CHECKPOINT_SELECT} WHERE c.position = ?", (position,))
     if kind != _CHECKPOINT or found is None:
         raise DatabaseDamagedError(
@@ -106,9 +104,10 @@ def encode_event(log_number: int, event: Event, names: bytes) -> StoredEvent:
     return (*head, event.actor, hash_, body, event_sum(*head, hash_, body, names))
 
 
-def decode_event(of: type[_EventT], columns: Row, target: Target | None = None) -> _EventT:
+def decode_event(columns: Row, target: Target | None = None) -> Event:
     """Return an event from the columns of its row before the checksum. `target` is its log, if it belongs to one."""
-    position, _, _, seq, time_unix_ms, actor, hash_, body = columns
+    position, _, kind, seq, time_unix_ms, actor, hash_, body = columns
+    of: Any = _CLASSES[kind]
     row, types = EVENTS[of], _field_types(of)
     fields: dict[str, Any] = {"position": position, "target": target, row.seq: seq, "time_unix_ms": time_unix_ms}
     fields["actor"], fields["hash"] = actor, hash_
@@ -118,7 +117,7 @@ def decode_event(of: type[_EventT], columns: Row, target: Target | None = None) 
         values = iter(orjson.loads(body))
         for name in row.body:
             fields[name] = _unflatten(types[name], values)
-    return cast("_EventT", of(*[fields[name] for name in types]))
+    return cast("Event", of(*[fields[name] for name in types]))
 
 
 def find_event(sql: SqliteConnection, position: int) -> Event | None:
@@ -202,9 +201,9 @@ def _flatten(values: Iterable[object]) -> list[object]:
     return flat
 
 
-def _unflatten(of: type, values: Iterator[Any]) -> object:
+def _unflatten(of: Any, values: Iterator[Any]) -> object:
     """Take a value of this type from the result of `_flatten`."""
-    if issubclass(of, tuple):
+    if hasattr(of, "_fields"):
         return of(*[_unflatten(each, values) for each in _field_types(of).values()])
     return bytes.fromhex(next(values)) if of is bytes else of(next(values))
 

@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tallystick_node.storage.errors import StorageError
+from tallystick_node.storage.errors import DatabaseDamagedError, StorageError
 from tallystick_node.storage.files import FileSystem, RealFiles
 from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.state.erasures import stored_count
 from tallystick_node.storage.state.meta import load_meta
 
 STEP_PAGES: Final = 256
@@ -63,6 +64,29 @@ def export(source: SqliteConnection, target: Path, should_stop: Callable[[], boo
         if not done:
             target.unlink(missing_ok=True)
     return SnapshotFile(meta.applied_index, meta.applied_term, files.size(target))
+
+
+def rewrite(source: SqliteConnection, target: Path, should_stop: Callable[[], bool]) -> None:
+    """Copy the committed rows into a new file, check and sync it. The caller removes it after an error.
+
+    So nothing of deleted rows is left. `secure_delete` would not do: it doesn't cover rows that were deleted before it
+    was set, nor the copies of rows that SQLite leaves in a page when it moves them to another.
+
+    Raises:
+        ExportStoppedError: `should_stop` returned True.
+        DiskFullError, DatabaseDamagedError, DiskFailedError, OSError: the copy cannot be made.
+    """
+    try:
+        with source.interruptible(should_stop):
+            source.vacuum_into(target)
+        with closing(SqliteConnection(target, busy_timeout_s=0)) as copy, copy.interruptible(should_stop):
+            if copy.row("PRAGMA integrity_check(1)") != ("ok",):
+                raise DatabaseDamagedError(target, "SQLite's integrity check failed", is_certain=False)
+            copy.execute(f"PRAGMA application_id = {stored_count(copy)}")
+    except InterruptedError:
+        raise ExportStoppedError(f"the copy of {source.path} was stopped") from None
+    with closing(RealFiles().open_append(target)) as file:
+        file.fdatasync()
 
 
 def _sync(files: FileSystem, path: Path) -> None:

@@ -13,21 +13,40 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Final
+from typing import Final, cast
 
-from tallystick_node.core.leases import LeaseEvent, LeaseRecord
+from tallystick_node.core.leases import LeaseChange, LeaseEvent, LeaseRecord
 from tallystick_node.core.types import Target
-from tallystick_node.storage.checksums import check_sum, key_sum
+from tallystick_node.storage.checksums import check_sum, key_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page
-from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
 from tallystick_node.storage.state.events import decode_event
-from tallystick_node.storage.state.rows.leases import LEASE_SELECT, LEASE_UPSERT, lease_of, lease_row
 
 LEASES_KEPT: Final = 16_384
 """Names in the cache, including those without a lease. The least recently used ones are dropped first."""
 
 _FLOOR_ROW: Final = (0, "epoch_floor")
+_BEFORE_ANY: Final = Target("", "", "")
+
+LEASE_TABLES: Final = (
+    """CREATE TABLE leases (
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL,
+        epoch INTEGER NOT NULL, holder TEXT NOT NULL, ttl_ms INTEGER NOT NULL, change INTEGER NOT NULL,
+        mark INTEGER NOT NULL, acquired_unix_ms INTEGER NOT NULL, changed_unix_ms INTEGER NOT NULL,
+        position INTEGER NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (namespace, agent, branch)) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX held_leases ON leases (namespace, agent, branch) WHERE change = 1",
+)
+"""Tables of leases, added in format 4."""
+
+LEASE_SELECT: Final = (
+    "SELECT namespace, agent, branch, epoch, holder, ttl_ms, change, mark, acquired_unix_ms, changed_unix_ms,"
+    " position, sum FROM leases"
+)
+"""Start of each query whose rows `lease_of` reads. Only with `change = 1` it uses the partial index."""
+
+LEASE_UPSERT: Final = "INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
 class SqlLeaseTables:
@@ -113,9 +132,6 @@ class SqlLeaseTables:
             self._known.popitem(last=False)
 
 
-_BEFORE_ANY: Final = Target("", "", "")
-
-
 class LeaseQueries:
     """Queries of leases, on the connection of the thread that applies entries."""
 
@@ -190,12 +206,35 @@ def save_epoch_floor(sql: SqliteConnection, floor: int) -> None:
 _ACQUISITIONS: Final = "FROM events WHERE kind = 6 AND substr(body, 1, 3) = x'5B312C'"
 
 
+def lease_of(sql: SqliteConnection, row: Row) -> LeaseRecord:
+    """Return a lease from its row. Raises DatabaseDamagedError if the row does not match its checksum."""
+    *columns, stored = row
+    check_sum(sql.path, "the record of a lease", stored, *columns)
+    namespace, agent, branch, epoch, holder, ttl_ms, change, *rest = columns
+    return LeaseRecord(Target(namespace, agent, branch), epoch, holder, ttl_ms, LeaseChange(change), *rest)
+
+
+def lease_row(record: LeaseRecord) -> tuple[Value, ...]:
+    row = (
+        *record.target,
+        record.epoch,
+        record.holder,
+        record.ttl_ms,
+        int(record.change),
+        record.mark,
+        record.acquired_unix_ms,
+        record.changed_unix_ms,
+        record.position,
+    )
+    return (*row, row_sum(*row))
+
+
 def _has_newest_epochs(sql: SqliteConnection, lease_count: int) -> bool:
     """Return whether each acquisition has a lease with at least its epoch, and each lease its last acquisition."""
     tables, last_ones = SqlLeaseTables(sql), 0
     with closing(sql.each(f"SELECT position, log, kind, seq, time_unix_ms, actor, hash, body {_ACQUISITIONS}")) as rows:
         for row in rows:
-            event = decode_event(LeaseEvent, row)
+            event = cast("LeaseEvent", decode_event(row))
             lease = tables.lease(event.target)
             if lease is None or lease.epoch < event.epoch:
                 return False

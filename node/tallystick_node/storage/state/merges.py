@@ -26,8 +26,7 @@ from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection
 from tallystick_node.storage.state.ancestry import ancestry, find_log_numbered
 from tallystick_node.storage.state.anchors import is_readable, kept_state
-from tallystick_node.storage.state.causality import SqlObservationTables
-from tallystick_node.storage.state.rows.causality import OBSERVATION_SELECT, observation_of
+from tallystick_node.storage.state.causality import OBSERVATION_SELECT, SqlObservationTables, observation_of
 
 STEP_LOGS: Final = 50
 """Logs that are visited in one step of a search for the base, since it runs on the event loop."""

@@ -8,13 +8,14 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 
 from tallystick.errors import NotFound, Reason, Unavailable
 from tallystick_node.core import checks, limits
@@ -38,31 +39,29 @@ from tallystick_node.storage.state.ancestry import (
     newest_seq,
 )
 from tallystick_node.storage.state.anchors import is_readable, oldest_anchor, oldest_seq, point_at
+from tallystick_node.storage.state.caches import CachedHead
 from tallystick_node.storage.state.causality import CausalityQueries
 from tallystick_node.storage.state.checkpoint_search import Found, Range, Search, search_checkpoints
 from tallystick_node.storage.state.contexts import ContextQueries
 from tallystick_node.storage.state.event_gaps import Gap, may_have_events
 from tallystick_node.storage.state.events import EVENT_SELECT, event_bytes, event_of, transaction_end
-from tallystick_node.storage.state.head_cache import HeadOf
 from tallystick_node.storage.state.leases import LeaseQueries
-from tallystick_node.storage.state.logs import LogQueries
+from tallystick_node.storage.state.logs import LOG_SELECT, LogQueries, log_of
 from tallystick_node.storage.state.merges import MergeQueries
 from tallystick_node.storage.state.past_states import PastStates, is_short, rebuild_cost
 from tallystick_node.storage.state.payloads import PayloadQueries
-from tallystick_node.storage.state.points import At, AtCheckpoint, AtLastTurn, AtSeq, AtTime, Head, StateRead
 from tallystick_node.storage.state.rebuild import check_end, rebuild
 from tallystick_node.storage.state.replays import Replays
 from tallystick_node.storage.state.retention import RetentionQueries
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.schemas import SchemaQueries
 from tallystick_node.storage.state.steps import StepQueries
 from tallystick_node.storage.state.tables import SqlTables
 from tallystick_node.storage.state.timelines import TimelineQueries
 
-__all__ = ["At", "AtCheckpoint", "AtLastTurn", "AtSeq", "AtTime", "Branch", "Head", "StateQueries", "StateRead"]
-
 _ATTEMPTS: Final = 2
 """A state that was removed before it could be rebuilt is looked up again."""
+
+__all__ = ["At", "AtCheckpoint", "AtLastTurn", "AtSeq", "AtTime", "Branch", "Head", "StateQueries", "StateRead"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +80,60 @@ class Branch:
     log: LogRecord
     parent: str
     gone_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The end of the log."""
+
+
+@dataclass(frozen=True, slots=True)
+class AtSeq:
+    """The point after the mutation with this sequence number; 0 is before the first."""
+
+    seq: int
+
+
+@dataclass(frozen=True, slots=True)
+class AtCheckpoint:
+    """The point of the checkpoint with this name."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class AtTime:
+    """The point after the last mutation at or before this time."""
+
+    time_unix_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class AtLastTurn:
+    """The end of the last completed turn, or the oldest retained point if that is later."""
+
+
+At: TypeAlias = Head | AtSeq | AtCheckpoint | AtTime | AtLastTurn
+
+
+class StateRead(NamedTuple):
+    """A state as canonical JSON, with the mutation at `seq` and the newest checkpoint up to it.
+
+    `hash` and `time_unix_ms` are those of the mutation, empty and 0 at seq 0. `oldest_seq` is the point from which on
+    the log is complete; 0 if nothing was removed.
+    """
+
+    seq: int
+    state: bytes
+    hash: bytes
+    time_unix_ms: int
+    checkpoint: CheckpointEvent | None
+    oldest_seq: int = 0
+
+    @property
+    def digest(self) -> bytes:
+        """SHA-256 of the state, as in checkpoints."""
+        return hashlib.sha256(self.state).digest()
 
 
 class StateQueries:
@@ -193,7 +246,7 @@ class StateQueries:
         document = self._tables.document_of_whole_log(log)
         if document is None:
             return None
-        self._tables.heads.put(log, HeadOf(checkpoint=None, oldest_seq=0))
+        self._tables.heads.put(log, CachedHead(checkpoint=None, oldest_seq=0))
         return self._in_memory(log)
 
     def _find_state(self, target: Target, at: At) -> StateRead | _ToRebuild:
@@ -221,7 +274,7 @@ class StateQueries:
             raise checks.compacted(oldest)
         checkpoint = newest_checkpoint(self._sql, line, seq) if log.checkpoint else None
         if seq == log.seq:
-            self._tables.heads.put(log, HeadOf(checkpoint, oldest))
+            self._tables.heads.put(log, CachedHead(checkpoint, oldest))
             return StateRead(seq, b"", log.hash, self._head_time(line), checkpoint, oldest)
         point = point_at(self._sql, line, seq)
         return StateRead(seq, b"", point.hash, point.time_unix_ms, checkpoint, oldest)

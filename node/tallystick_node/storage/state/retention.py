@@ -20,6 +20,7 @@ from tallystick_node.core.retention import (
     Hold,
     KeptState,
     PinnedEvent,
+    RetentionPolicy,
     RetentionRecord,
     find_holds,
 )
@@ -27,21 +28,22 @@ from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import SqliteConnection
+from tallystick_node.storage.sqlite import Row, SqliteConnection, Value
 from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry, checkpoint_named, newest_checkpoint
-from tallystick_node.storage.state.anchors import has_state_only, is_readable, load_anchor, oldest_anchor, point_at
-from tallystick_node.storage.state.compaction import compact, newest_removed_position
-from tallystick_node.storage.state.rebuild import rebuild
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
-from tallystick_node.storage.state.rows.retention import (
+from tallystick_node.storage.state.anchors import (
     ANCHOR_UPSERT,
     KEPT_UPSERT,
-    RETENTION_UPSERT,
     anchor_row,
+    has_state_only,
+    is_readable,
     kept_row,
-    retention_of,
-    retention_row,
+    load_anchor,
+    oldest_anchor,
+    point_at,
 )
+from tallystick_node.storage.state.compaction import compact, newest_removed_position
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.rebuild import rebuild
 
 if TYPE_CHECKING:
     from tallystick_node.storage.state.merges import SqlMergeTables
@@ -66,6 +68,57 @@ _CUTS: Final = (
     " WHERE namespace = ? AND agent = ? AND branch = ? AND seq >= ? AND seq < ? GROUP BY seq, hash"
 )
 """Oldest team checkpoint of each mutation: with `min(position)`, SQLite takes the other columns from that row."""
+
+RETENTION_TABLES: Final = (
+    """CREATE TABLE retention (
+        namespace TEXT PRIMARY KEY,
+        max_age_s INTEGER NOT NULL, max_mutations INTEGER NOT NULL, max_log_bytes INTEGER NOT NULL,
+        archive TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, position INTEGER NOT NULL, actor TEXT NOT NULL,
+        sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE anchors (
+        log INTEGER PRIMARY KEY,
+        seq INTEGER NOT NULL, position INTEGER NOT NULL, time_unix_ms INTEGER NOT NULL, hash BLOB NOT NULL,
+        digest BLOB NOT NULL, mutations INTEGER NOT NULL, size_bytes INTEGER NOT NULL,
+        first_position INTEGER NOT NULL, compacted_position INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE kept_states (
+        log INTEGER NOT NULL, seq INTEGER NOT NULL, position INTEGER NOT NULL, time_unix_ms INTEGER NOT NULL,
+        hash BLOB NOT NULL, digest BLOB NOT NULL, state BLOB NOT NULL, sum INTEGER NOT NULL,
+        UNIQUE (log, seq)) STRICT""",
+    """CREATE TABLE pins (
+        checkpoint INTEGER PRIMARY KEY, log INTEGER NOT NULL, position INTEGER NOT NULL, sum INTEGER NOT NULL)
+        STRICT""",
+    "CREATE INDEX pins_by_log ON pins (log)",
+    """CREATE TABLE retention_events (
+        position INTEGER PRIMARY KEY, log INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    "CREATE INDEX retention_events_by_log ON retention_events (log)",
+    """CREATE TABLE remains (
+        position INTEGER PRIMARY KEY,
+        log INTEGER NOT NULL, kind INTEGER NOT NULL, seq INTEGER NOT NULL, time_unix_ms INTEGER NOT NULL,
+        actor TEXT NOT NULL, hash BLOB NOT NULL, body BLOB NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    "CREATE INDEX remains_by_log ON remains (log)",
+    """CREATE TABLE cut_points (
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL, seq INTEGER NOT NULL,
+        position INTEGER NOT NULL, hash BLOB NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (namespace, agent, branch, seq, position)) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX cut_points_by_position ON cut_points (position)",
+    """CREATE TABLE compacted (
+        namespace TEXT PRIMARY KEY, position INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
+)
+"""Tables of retention, added in format 4.
+
+- `kept_states` has the states that are retained permanently: those of anchors, pinned checkpoints and team checkpoints.
+  The states in `snapshots` only make reads faster.
+- `remains` has rows of `events` of removed mutations. They are complete if the mutation ended a step, and without
+  content if only an idempotency key refers to them. The same holds for deleted checkpoints.
+- `retention_events` lists the events of compactions, pins and deleted checkpoints by log.
+- `cut_points` has the mutations of team checkpoints by log; its `position` is that of the team checkpoint.
+- `compacted` has the global position of the newest removed mutation of each namespace.
+"""
+
+RETENTION_UPSERT: Final = "INSERT OR REPLACE INTO retention VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+
+_AFTER_NAME: Final = "\x01"
+"""A name with this suffix sorts after the name itself and before every longer name."""
 
 
 class SqlRetentionTables:
@@ -249,6 +302,20 @@ class SqlRetentionTables:
         return ancestry(self._sql, log)
 
 
+def retention_of(sql: SqliteConnection, row: Row) -> RetentionRecord:
+    """Return the retention policy of a namespace."""
+    *columns, stored = row
+    check_sum(sql.path, "the retention policy of a namespace", stored, *columns)
+    namespace, max_age_s, max_mutations, max_log_bytes, archive, time_unix_ms, position, actor = columns
+    policy = RetentionPolicy(max_age_s, max_mutations, max_log_bytes, archive)
+    return RetentionRecord(namespace, policy, time_unix_ms, position, actor)
+
+
+def retention_row(record: RetentionRecord) -> tuple[Value, ...]:
+    row = (record.namespace, *record.policy, record.time_unix_ms, record.position, record.actor)
+    return (*row, row_sum(*row))
+
+
 def _shared_seq(logs: dict[int, LogRecord], anchors: dict[int, Anchor], user: LogRecord, number: int) -> int | None:
     """Return the last mutation of log `number` that the log `user` needs, or None if it needs none."""
     log, last_seq = user, user.seq
@@ -259,10 +326,6 @@ def _shared_seq(logs: dict[int, LogRecord], anchors: dict[int, Anchor], user: Lo
         last_seq = min(last_seq, log.fork_seq)
         log = logs[log.parent]
     return last_seq
-
-
-_AFTER_NAME: Final = "\x01"
-"""A name with this suffix sorts after the name itself and before every longer name."""
 
 
 class RetentionQueries:

@@ -18,16 +18,17 @@ from typing import Final
 from tallystick_node.core.state_machine import START_DIGEST
 from tallystick_node.storage.errors import DatabaseDamagedError, UnknownFormatError
 from tallystick_node.storage.sqlite import SqliteConnection, close_on_error
+from tallystick_node.storage.state.branches import BRANCH_TABLES
+from tallystick_node.storage.state.causality import OBSERVATION_TABLES
+from tallystick_node.storage.state.contexts import CONTEXT_TABLES
+from tallystick_node.storage.state.leases import LEASE_TABLES
 from tallystick_node.storage.state.meta import AppliedState, save_members, save_meta
 from tallystick_node.storage.state.migrations import FORMAT_2, check_tables, from_1_to_2, from_2_to_3, from_3_to_4
-from tallystick_node.storage.state.rows.branches import BRANCH_TABLES
-from tallystick_node.storage.state.rows.causality import OBSERVATION_TABLES
-from tallystick_node.storage.state.rows.leases import LEASE_TABLES
-from tallystick_node.storage.state.rows.payloads import PAYLOAD_TABLES
-from tallystick_node.storage.state.rows.retention import RETENTION_TABLES
-from tallystick_node.storage.state.rows.schemas import REGISTRY_TABLES
-from tallystick_node.storage.state.rows.steps import STEP_TABLES
-from tallystick_node.storage.state.rows.teams import TEAM_TABLES
+from tallystick_node.storage.state.payloads import PAYLOAD_TABLES
+from tallystick_node.storage.state.retention import RETENTION_TABLES
+from tallystick_node.storage.state.schemas import REGISTRY_TABLES
+from tallystick_node.storage.state.steps import STEP_TABLES
+from tallystick_node.storage.state.teams import TEAM_TABLES
 
 FORMAT: Final = 4
 _PAGE_CACHE_KIB: Final = 8 * 1024
@@ -40,33 +41,7 @@ _PRAGMAS: Final = (
     "PRAGMA temp_store = MEMORY",
 )
 
-_CONTEXT_TABLES: Final = (
-    """CREATE TABLE contexts (
-        guid BLOB PRIMARY KEY,
-        namespace TEXT NOT NULL, name TEXT NOT NULL, epoch INTEGER NOT NULL, seal INTEGER NOT NULL,
-        actor TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, changed_unix_ms INTEGER NOT NULL,
-        position INTEGER NOT NULL, fingerprint BLOB NOT NULL, schema BLOB NOT NULL, sum INTEGER NOT NULL,
-        UNIQUE (namespace, name)) STRICT""",
-    """CREATE TABLE bases (
-        guid BLOB PRIMARY KEY, epoch INTEGER NOT NULL, base BLOB NOT NULL, sum INTEGER NOT NULL) STRICT""",
-    """CREATE TABLE context_deletions (
-        position INTEGER PRIMARY KEY,
-        namespace TEXT NOT NULL, name TEXT NOT NULL, guid BLOB NOT NULL UNIQUE, sum INTEGER NOT NULL) STRICT""",
-    "CREATE INDEX context_deletions_by_name ON context_deletions (namespace, name, position)",
-    """CREATE TABLE writers (
-        first INTEGER PRIMARY KEY,
-        count INTEGER NOT NULL, namespace TEXT NOT NULL, actor TEXT NOT NULL, position INTEGER NOT NULL,
-        sum INTEGER NOT NULL) STRICT""",
-    """CREATE TABLE versions (
-        position INTEGER PRIMARY KEY,
-        guid BLOB NOT NULL, name TEXT NOT NULL, epoch INTEGER NOT NULL, cursor BLOB NOT NULL,
-        namespace TEXT NOT NULL, agent TEXT NOT NULL, branch TEXT NOT NULL, checkpoint TEXT NOT NULL,
-        actor TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, digest BLOB NOT NULL, size_bytes INTEGER NOT NULL,
-        content BLOB NOT NULL, sum INTEGER NOT NULL,
-        UNIQUE (guid, name)) STRICT""",
-)
-
-FORMAT_3: Final = (*FORMAT_2, *_CONTEXT_TABLES)
+FORMAT_3: Final = (*FORMAT_2, *CONTEXT_TABLES)
 """The tables of format 3."""
 
 _NEW_TABLES: Final = (
@@ -146,7 +121,7 @@ def _make(sql: SqliteConnection, found: int) -> None:
     if found == 1:
         from_1_to_2(sql)
     if found in {1, 2}:
-        from_2_to_3(sql, _CONTEXT_TABLES)
+        from_2_to_3(sql, CONTEXT_TABLES)
     if found in {1, 2, 3}:
         from_3_to_4(sql, FORMAT_3, _NEW_TABLES)
     elif found == 0:

@@ -22,27 +22,31 @@ from tallystick_node.storage.sqlite import SqliteConnection, Value
 from tallystick_node.storage.state.access import SqlAccessTables
 from tallystick_node.storage.state.agent_deletions import SqlAgentDeletionTables
 from tallystick_node.storage.state.ancestry import ancestry, checkpoint_named
-from tallystick_node.storage.state.branches import SqlBranchTables
+from tallystick_node.storage.state.branches import BRANCH_INSERT, SqlBranchTables, branch_row
+from tallystick_node.storage.state.caches import HeadCache, KeyCache, LogCache
 from tallystick_node.storage.state.causality import SqlObservationTables
 from tallystick_node.storage.state.checkpoint_deletions import SqlCheckpointDeletionTables
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_INSERT, checkpoint_row
 from tallystick_node.storage.state.contexts import SqlContextTables
 from tallystick_node.storage.state.copies import SqlCopyTables
 from tallystick_node.storage.state.erasures import SqlErasureTables, hashed_key
 from tallystick_node.storage.state.events import MUTATION, StoredEvent, encode_event, find_event, insert_events
-from tallystick_node.storage.state.head_cache import Heads
-from tallystick_node.storage.state.keys_in_use import KeysInUse
 from tallystick_node.storage.state.leases import SqlLeaseTables, load_epoch_floor
-from tallystick_node.storage.state.log_cache import LogCache, StoredLog
-from tallystick_node.storage.state.logs import remove_agent, remove_branch
+from tallystick_node.storage.state.logs import (
+    LOG_SELECT,
+    LOG_UPSERT,
+    StoredLog,
+    log_of,
+    log_row,
+    remove_agent,
+    remove_branch,
+)
 from tallystick_node.storage.state.merges import SqlMergeTables
 from tallystick_node.storage.state.meta import load_meta
 from tallystick_node.storage.state.payloads import SqlPayloadTables
 from tallystick_node.storage.state.rebuild import RebuiltState, check_end, rebuild, rebuild_short
 from tallystick_node.storage.state.receipts import SqlReceiptTables
 from tallystick_node.storage.state.retention import SqlRetentionTables
-from tallystick_node.storage.state.rows.branches import BRANCH_INSERT, branch_row
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_INSERT, checkpoint_row
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, LOG_UPSERT, log_of, log_row
 from tallystick_node.storage.state.schemas import SqlRegistryTables
 from tallystick_node.storage.state.snapshots import SnapshotPositions, marks_of_branch, write_if_due
 from tallystick_node.storage.state.steps import SqlStepTables
@@ -76,13 +80,13 @@ class SqlTables:
     def __init__(self, sql: SqliteConnection, *, state_cache_bytes: int) -> None:
         self._sql = sql
         self._cache = LogCache(state_cache_bytes)
-        self.heads = Heads()
+        self.heads = HeadCache()
         self._events: list[StoredEvent] = []
         self.waiting_bytes = 0
         self._logs: dict[Target, StoredLog] = {}
         self._keys: dict[tuple[int, str], tuple[int, RememberedKey]] = {}
         self._logs_with_keys: set[int] = set()  # of `_keys`, so that loading the keys of other logs needs no scan
-        self._keys_in_use = KeysInUse(self._keys_of)
+        self._keys_in_use = KeyCache(self._keys_of)
         self.contexts = SqlContextTables(sql)
         self.leases = SqlLeaseTables(sql)
         self.steps = SqlStepTables(sql, self.flush)

@@ -25,7 +25,7 @@ from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry
 from tallystick_node.storage.state.anchors import oldest_seq
 from tallystick_node.storage.state.events import EVENT_SELECT, event_of
 from tallystick_node.storage.state.leases import LeaseQueries
-from tallystick_node.storage.state.rows.steps import STEP_COLUMNS, step_of
+from tallystick_node.storage.state.steps import STEP_COLUMNS, step_of
 
 _LOOKUPS_AT_ONCE: Final = 200
 _SEARCHES_AT_ONCE: Final = 10

@@ -20,15 +20,12 @@ from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.access import check_access
 from tallystick_node.storage.state.ancestry import load_log_by_number
+from tallystick_node.storage.state.anchors import KEPT_SELECT, anchor_of, kept_of
 from tallystick_node.storage.state.branches import check_branches
 from tallystick_node.storage.state.causality import check_observations
+from tallystick_node.storage.state.checkpoints import CHECKPOINT_SELECT
 from tallystick_node.storage.state.compaction import newest_removed_position
-from tallystick_node.storage.state.events import EVENT_SELECT, MUTATION_SELECT, REMAINS_SELECT, event_of
-from tallystick_node.storage.state.leases import check_leases
-from tallystick_node.storage.state.meta import load_members, load_meta
-from tallystick_node.storage.state.payloads import check_payloads
-from tallystick_node.storage.state.rows.checkpoints import CHECKPOINT_SELECT
-from tallystick_node.storage.state.rows.contexts import (
+from tallystick_node.storage.state.contexts import (
     CONTEXT_SELECT,
     DELETION_SELECT,
     VERSION_SELECT,
@@ -39,8 +36,12 @@ from tallystick_node.storage.state.rows.contexts import (
     version_of,
     writers_of,
 )
-from tallystick_node.storage.state.rows.logs import LOG_SELECT, log_of
-from tallystick_node.storage.state.rows.retention import KEPT_SELECT, anchor_of, kept_of, retention_of
+from tallystick_node.storage.state.events import EVENT_SELECT, MUTATION_SELECT, REMAINS_SELECT, event_of
+from tallystick_node.storage.state.leases import check_leases
+from tallystick_node.storage.state.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.meta import load_members, load_meta
+from tallystick_node.storage.state.payloads import check_payloads
+from tallystick_node.storage.state.retention import retention_of
 from tallystick_node.storage.state.schemas import check_registry
 from tallystick_node.storage.state.steps import check_steps
 from tallystick_node.storage.state.teams import check_teams

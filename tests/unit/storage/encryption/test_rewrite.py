@@ -9,7 +9,7 @@ import pytest
 from tallystick_node.storage import sqlite
 from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.rewrite import rewrite
+from tallystick_node.storage.state.export import rewrite
 from tallystick_node.storage.state.sql_schema import open_sql
 from tests.unit.storage.state.helpers import append, apply_each, set_op
 

@@ -18,7 +18,7 @@ from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.identity import bind_folder
 from tallystick_node.storage.journal.journal import Journal
 from tallystick_node.storage.limits import WAITING_COMMANDS
-from tallystick_node.storage.state.applied_mark import SUFFIX, AppliedMark
+from tallystick_node.storage.state.committing import SUFFIX, AppliedMark
 from tallystick_node.storage.state.database import Database
 from tests.unit.storage.journal.fake_disks import flush
 from tests.unit.storage.state.helpers import append, set_op

@@ -14,8 +14,8 @@ from tallystick_node.core.causality import Observation
 from tallystick_node.core.logs import Append
 from tallystick_node.encoding.mutations import validate_mutation
 from tallystick_node.storage.errors import DatabaseDamagedError
+from tallystick_node.storage.state.causality import forget_observations, observation_row
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.rows.causality import forget_observations, observation_row
 from tests.unit.storage.state.helpers import START_MS, apply_each, checkpoint, delete_agent, target
 
 

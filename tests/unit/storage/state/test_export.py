@@ -48,13 +48,13 @@ class Gate:
         self.steps = 0
         self.arrived = threading.Event()
         self.let_go = threading.Event()
-        others = database._others
+        others = database._background
 
         def look() -> bool:
             self.steps += 1
             self.arrived.set()
             assert self.let_go.wait(DEADLINE_S)
-            return others._held_off
+            return others._is_paused
 
         monkeypatch.setattr(type(others), "is_paused", property(lambda _: look()))
 
@@ -133,7 +133,7 @@ def test_holding_off_stops_a_copy(database: Database, tmp_path: Path, gate: Gate
     copying = threads.submit(database.export, tmp_path / "copy")
     assert gate.arrived.wait(DEADLINE_S)
     holding = threads.submit(database.pause_and_wait)
-    until_sync(lambda: database._others._held_off)
+    until_sync(lambda: database._background._is_paused)
     assert not holding.done()
     gate.let_go.set()
     holding.result(DEADLINE_S)
@@ -169,7 +169,7 @@ def test_a_file_is_replaced_only_once_a_checkpoint_is_done(
         checkpointing = threads.submit(database.checkpoint)
         assert arrived.wait(DEADLINE_S)
         holding = threads.submit(database.pause_and_wait)
-        until_sync(lambda: database._others._held_off)
+        until_sync(lambda: database._background._is_paused)
         assert not holding.done()
         let_go.set()
         checkpointing.result(DEADLINE_S)

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tallystick_node.storage import limits
+from tallystick_node.storage.state.caches import FEW_KEYS, LOOK_UPS_BEFORE_LOADING, KeyCache
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.keys_in_use import FEW_KEYS, LOOK_UPS_BEFORE_LOADING, KeysInUse
 from tests.unit.storage.state.helpers import append, apply_each, set_op
 
 
@@ -26,7 +26,7 @@ class Stored:
 
 def test_new_log_needs_no_loading() -> None:
     stored = Stored()
-    keys = KeysInUse(stored.load)
+    keys = KeyCache(stored.load)
     keys.add(1, "a", is_first=True)
     keys.add(1, "b", is_first=False)
     assert [keys.may_have(1, key) for key in "abc"] == [True, True, False]
@@ -35,7 +35,7 @@ def test_new_log_needs_no_loading() -> None:
 
 def test_few_keys_are_loaded_at_once() -> None:
     stored = Stored(_1=[str(number) for number in range(FEW_KEYS)])
-    keys = KeysInUse(stored.load)
+    keys = KeyCache(stored.load)
     keys.add(1, "0", is_first=False)  # it has others, so this one alone says nothing
     assert [keys.may_have(1, key) for key in ("c", "0", str(FEW_KEYS - 1))] == [False, True, True]
     assert stored.loaded == [1]
@@ -43,7 +43,7 @@ def test_few_keys_are_loaded_at_once() -> None:
 
 def test_many_keys_are_loaded_once_their_log_is_in_use() -> None:
     stored = Stored(_1=["a", *map(str, range(FEW_KEYS))])
-    keys = KeysInUse(stored.load)
+    keys = KeyCache(stored.load)
     keys.add(1, "b", is_first=False)
     stored.keys[1].append("b")
     answers = [keys.may_have(1, "c") for _ in range(LOOK_UPS_BEFORE_LOADING + 1)]
@@ -56,7 +56,7 @@ def test_limits_drop_the_logs_used_longest_ago(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(limits, "LOGS_IN_MEMORY", 2)
     monkeypatch.setattr(limits, "KEYS_IN_MEMORY", 3)
     stored = Stored()
-    keys = KeysInUse(stored.load)
+    keys = KeyCache(stored.load)
     for log in (1, 2):
         keys.add(log, "a", is_first=True)
     assert not keys.may_have(1, "x")
@@ -76,7 +76,7 @@ def test_limits_drop_the_logs_used_longest_ago(monkeypatch: pytest.MonkeyPatch) 
 
 def test_forgets_what_it_is_told_to() -> None:
     stored = Stored()
-    keys = KeysInUse(stored.load)
+    keys = KeyCache(stored.load)
     keys.add(1, "a", is_first=True)
     keys.add(2, "a", is_first=True)
     keys.drop(1)

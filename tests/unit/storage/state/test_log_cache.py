@@ -10,8 +10,8 @@ from tallystick.errors import NotFound
 from tallystick_node.core.branches import Fork
 from tallystick_node.core.state_machine import Command
 from tallystick_node.storage import limits
+from tallystick_node.storage.state.caches import LogCache
 from tallystick_node.storage.state.database import Database, Entry
-from tallystick_node.storage.state.log_cache import LogCache
 from tests.unit.storage.state.helpers import START_MS, append, apply_each, checkpoint, delete_agent, set_op, target
 
 

@@ -123,7 +123,7 @@ async def test_a_state_that_is_about_to_be_replaced_is_not_read(database: Databa
     reading = asyncio.create_task(database.reads.state(target(), AtSeq(5)))
     await gate.until_begun()
     holding = asyncio.create_task(asyncio.to_thread(database.pause_and_wait))
-    await until(lambda: database._others.is_paused)
+    await until(lambda: database._background.is_paused)
     gate.let_go.set()
     with pytest.raises(Unavailable) as refused:
         await reading

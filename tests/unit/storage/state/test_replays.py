@@ -9,7 +9,7 @@ import pytest
 from tallystick_node.storage import limits
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.state.database import Database
-from tallystick_node.storage.state.points import AtSeq
+from tallystick_node.storage.state.queries import AtSeq
 from tallystick_node.storage.state.replays import Wanted
 from tests.unit.storage.state.helpers import append, apply_each, set_op, target
 

@@ -1,1 +1,0 @@
-"""Convert the records and events of each feature to and from rows of the state database."""
