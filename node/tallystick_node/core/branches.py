@@ -168,7 +168,7 @@ class BranchTables(Protocol):
 
 
 def fork(tables: Tables, command: Fork) -> Applied:
-    known = _recall(tables, command.source._replace(branch=command.branch), command)
+    known = _find_first_fork(tables, command.source._replace(branch=command.branch), command)
     if known is not None:
         return Applied(ForkResult(known.position, (known,), replayed=True))
     source = checks.find_log(tables, command.source)
@@ -183,7 +183,7 @@ def fork(tables: Tables, command: Fork) -> Applied:
 
 def fork_team(tables: Tables, command: ForkTeam) -> Applied:
     points = _points(tables, command)
-    known = [_recall(tables, log.target._replace(branch=command.branch), command) for log, _ in points]
+    known = [_find_first_fork(tables, log.target._replace(branch=command.branch), command) for log, _ in points]
     replayed = tuple([event for event in known if event is not None])
     if replayed:
         return Applied(ForkResult(replayed[-1].position, replayed, replayed=True))
@@ -279,7 +279,7 @@ def _check_readable(tables: Tables, source: LogRecord, seq: int) -> None:
         raise checks.compacted(oldest.point.seq if oldest is not None else 0)
 
 
-def _recall(tables: Tables, target: Target, command: Fork | ForkTeam) -> ForkedEvent | None:
+def _find_first_fork(tables: Tables, target: Target, command: Fork | ForkTeam) -> ForkedEvent | None:
     """Return the event of the first attempt if this is a retry, else None."""
     branch = tables.log(target)
     known = find_replayed(tables, branch, command.idempotency, ForkedEvent) if branch is not None else None

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import Target
 
-GUID_BYTES: Final = 16
+_GUID_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class CreateContext:
     def check(self) -> None:
         checks.check_actor(self.actor)
         check_context_name(self.namespace, self.name)
-        check_guid(self.guid)
+        _check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class DeleteContext:
         checks.check_actor(self.actor)
         check_context_name(self.namespace, self.name)
         if self.guid:
-            check_guid(self.guid)
+            _check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class ExtendContextSchema:
 
     def check(self) -> None:
         checks.check_actor(self.actor)
-        check_guid(self.guid)
+        _check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class SealContext:
 
     def check(self) -> None:
         checks.check_actor(self.actor)
-        check_guid(self.guid)
+        _check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,7 @@ class StartEpoch:
 
     def check(self) -> None:
         checks.check_actor(self.actor)
-        check_guid(self.guid)
+        _check_guid(self.guid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ class SaveVersion:
 
     def check(self) -> None:
         checks.check_actor(self.actor)
-        check_guid(self.guid)
+        _check_guid(self.guid)
         checks.check_name("name", self.name)
         if self.checkpoint:
             checks.check_name("checkpoint", self.checkpoint)
@@ -498,16 +498,23 @@ def save_version(tables: Tables, command: SaveVersion) -> Applied:
     return Applied(VersionResult(event.position, version), (event,))
 
 
-def check_guid(guid: bytes) -> None:
-    """Raise `Invalid` unless the guid has 16 bytes."""
-    if len(guid) != GUID_BYTES:
-        raise Invalid(f"guid has {len(guid)} bytes, not {GUID_BYTES}", metadata={"field": "guid"})
-
-
 def check_context_name(namespace: str, name: str) -> None:
     """Raise `Invalid` (`INVALID_NAME`) unless both names are valid."""
     checks.check_name("namespace", namespace)
     checks.check_name("context", name)
+
+
+def not_found(namespace: str, name: str, guid: bytes = b"") -> NotFound:
+    """Return the error for a missing context, or for one of this name with another guid."""
+    metadata = {"context": name, **({"guid": guid.hex()} if guid else {})}
+    what = f"context {name!r}" + (f" with guid {guid.hex()}" if guid else "")
+    return NotFound(f"{what} does not exist in {namespace!r}", reason=Reason.CONTEXT_NOT_FOUND, metadata=metadata)
+
+
+def _check_guid(guid: bytes) -> None:
+    """Raise `Invalid` unless the guid has 16 bytes."""
+    if len(guid) != _GUID_BYTES:
+        raise Invalid(f"guid has {len(guid)} bytes, not {_GUID_BYTES}", metadata={"field": "guid"})
 
 
 def _hash_version(version: VersionRecord) -> bytes:
@@ -522,14 +529,14 @@ def _touched(tables: Tables, record: ContextRecord, time_unix_ms: int) -> Contex
     return replace(record, position=tables.position + 1, changed_unix_ms=changed_unix_ms)
 
 
-def _changed(tables: Tables, record: ContextRecord, change: ContextChange, actor: str, brought: bytes) -> Applied:
-    event = _event(tables, record, change, actor, brought)
+def _changed(tables: Tables, record: ContextRecord, change: ContextChange, actor: str, content_hash: bytes) -> Applied:
+    event = _event(tables, record, change, actor, content_hash)
     tables.add_event(event)
     return Applied(ContextResult(event.position, record), (event,))
 
 
 def _event(
-    tables: Tables, record: ContextRecord, change: ContextChange, actor: str, brought: bytes, version: str = ""
+    tables: Tables, record: ContextRecord, change: ContextChange, actor: str, content_hash: bytes, version: str = ""
 ) -> ContextEvent:
     return ContextEvent(
         position=tables.position + 1,
@@ -540,7 +547,7 @@ def _event(
         epoch=record.epoch,
         time_unix_ms=record.changed_unix_ms,
         actor=actor,
-        hash=brought,
+        hash=content_hash,
         version=version,
     )
 
@@ -552,13 +559,6 @@ def _find(tables: Tables, guid: bytes) -> ContextRecord:
             f"context {guid.hex()} does not exist", reason=Reason.CONTEXT_NOT_FOUND, metadata={"guid": guid.hex()}
         )
     return record
-
-
-def not_found(namespace: str, name: str, guid: bytes = b"") -> NotFound:
-    """Return the error for a missing context, or for one of this name with another guid."""
-    metadata = {"context": name, **({"guid": guid.hex()} if guid else {})}
-    what = f"context {name!r}" + (f" with guid {guid.hex()}" if guid else "")
-    return NotFound(f"{what} does not exist in {namespace!r}", reason=Reason.CONTEXT_NOT_FOUND, metadata=metadata)
 
 
 def _check_epoch(record: ContextRecord, epoch: int) -> None:

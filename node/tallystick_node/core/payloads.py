@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
     from tallystick_node.core.types import LogRecord, Mutation, Target
 
-HASH_BYTES: Final = 32
+_HASH_BYTES: Final = 32
 """Size of a payload id, and of the hash of a chunk."""
 
 _PREFIX: Final = b"tallystick payload 1\n"
@@ -44,10 +44,10 @@ _CHUNK: Final = struct.Struct(">32sI")
 CHUNK_ENTRY_BYTES: Final = _CHUNK.size
 """Size of a chunk's entry in a manifest."""
 
-PAYLOAD_MEMBER: Final = "$payload"
+_PAYLOAD_MEMBER: Final = "$payload"
 """The member that makes a JSON object a reference to a payload."""
 
-_WORD: Final = PAYLOAD_MEMBER.encode()
+_WORD: Final = _PAYLOAD_MEMBER.encode()
 
 _ESCAPE: Final = b"\\u00"
 """JSON may write letters of the member's name as escapes that start like this."""
@@ -318,7 +318,7 @@ def find_payload_ids(*texts: bytes) -> tuple[bytes, ...]:
     found: set[bytes] = set()
     for text in texts:
         if may_name_payloads(text):
-            found.update(_named(load_json(text)))
+            found.update(_payload_ids_in(load_json(text)))
     return tuple(sorted(found))
 
 
@@ -331,21 +331,8 @@ def may_name_payloads(text: bytes) -> bool:
 def check_hashes(field: str, hashes: Sequence[bytes], limit: int) -> None:
     """Raise `Invalid` unless there are at most `limit` hashes, each with 32 bytes."""
     _check_count(field, len(hashes), limit)
-    if any(len(each) != HASH_BYTES for each in hashes):
-        raise Invalid(f"{field}: a hash must have {HASH_BYTES} bytes", metadata={"field": field})
-
-
-def _named(value: JsonValue) -> Iterable[bytes]:
-    stack = [value]
-    while stack:
-        each = stack.pop()
-        if isinstance(each, dict):
-            name = each.get(PAYLOAD_MEMBER)
-            if isinstance(name, str) and _ID.fullmatch(name):
-                yield bytes.fromhex(name)
-            stack.extend(each.values())
-        elif isinstance(each, list):
-            stack.extend(each)
+    if any(len(each) != _HASH_BYTES for each in hashes):
+        raise Invalid(f"{field}: a hash must have {_HASH_BYTES} bytes", metadata={"field": field})
 
 
 def put_chunks(tables: Tables, command: PutChunks) -> Applied:
@@ -516,6 +503,19 @@ def chunk_cost_bytes(size_bytes: int) -> int:
 def payload_cost_bytes(record: PayloadRecord) -> int:
     """Return what a payload without its chunks counts towards the storage of its namespace."""
     return record.chunks * CHUNK_ENTRY_BYTES + limits.PAYLOAD_OVERHEAD_BYTES
+
+
+def _payload_ids_in(value: JsonValue) -> Iterable[bytes]:
+    stack = [value]
+    while stack:
+        each = stack.pop()
+        if isinstance(each, dict):
+            name = each.get(_PAYLOAD_MEMBER)
+            if isinstance(name, str) and _ID.fullmatch(name):
+                yield bytes.fromhex(name)
+            stack.extend(each.values())
+        elif isinstance(each, list):
+            stack.extend(each)
 
 
 def _released(tables: Tables, namespace: str, gone: Mapping[bytes, int], time_unix_ms: int) -> None:

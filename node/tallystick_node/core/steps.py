@@ -245,13 +245,13 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
     known = find_replayed(tables, log, command.idempotency, MutationEvent)
     record = tables.steps.newest(log, command.name)
     if known is not None and record is not None:
-        return _as_it_is(tables, record, begun_position=known[0].position)
+        return _current_attempt(tables, record, begun_position=known[0].position)
     leases.check_epoch(tables, command.target, command.epoch)
     if record is None:
         if command.retry_of or known is not None:  # a known request: retention has removed its step
             raise step_not_found(command.name)
     elif record.status.is_completed or record.attempt != command.retry_of:
-        return _as_it_is(tables, record)
+        return _current_attempt(tables, record)
     event = _record(tables, log, command)
     begun = StepRecord(
         name=command.name,
@@ -350,7 +350,7 @@ def _effect_origin(tables: Tables, log: LogRecord, command: BeginStep, begun: Mu
     return tables.steps.old_effect_origin(log, command.name) or -tables.deletion_count(command.target)
 
 
-def _as_it_is(tables: Tables, record: StepRecord, begun_position: int = 0) -> Applied:
+def _current_attempt(tables: Tables, record: StepRecord, begun_position: int = 0) -> Applied:
     """Return the current attempt instead of starting one.
 
     `begun_position` is where an earlier try of this request started an attempt, or 0. It is still granted that attempt
@@ -416,7 +416,7 @@ def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEve
         schemas.check_validated_against(tables, command.target, log.hash, command.schemas, command.head)
         checks.check_expected_seq(command.expected_seq, log.seq)
     payloads.check_mutations(tables, command.target.namespace, mutations)
-    rising = schemas.find_version_changes(tables, log, mutations) if changes_state else ()
+    new_versions = schemas.find_version_changes(tables, log, mutations) if changes_state else ()
     document = tables.document(log) if log.number <= tables.last_log else EditableState.empty()
     try:
         mutations = apply_mutations(document, mutations)
@@ -428,7 +428,7 @@ def _record(tables: Tables, log: LogRecord, command: StepCommand) -> MutationEve
     log = remember_key(tables, log, command.idempotency, event.position, len(mutations))
     tables.add_mutations(log.number, [event])
     record_observations(tables, log, mutations, [event])
-    schemas.save_version_changes(tables, log.number, rising)
+    schemas.save_version_changes(tables, log.number, new_versions)
     tables.save_log(next_log_record(log, event, mutations, document), document)
     payloads.add_mutation_references(tables, log.number, [event], mutations)
     return event

@@ -201,7 +201,7 @@ def take_team_checkpoint(tables: Tables, command: TakeTeamCheckpoint) -> Applied
         actor=command.actor,
         time_unix_ms=max(command.time_unix_ms, *(log.time_unix_ms for log in logs)),
         fingerprint=command.fingerprint,
-        hash=_bound(command, members),
+        hash=_hash_content(command, members),
         metadata=command.metadata,
         members=members,
         contexts=command.contexts,
@@ -264,7 +264,7 @@ def _member(log: LogRecord, state: EditableState) -> TeamMember:
     return TeamMember(log.target.agent, log.target.branch, log.seq, log.hash, digest_json(state.root))
 
 
-def _bound(command: TakeTeamCheckpoint, members: Sequence[TeamMember]) -> bytes:
+def _hash_content(command: TakeTeamCheckpoint, members: Sequence[TeamMember]) -> bytes:
     """Return the SHA-256 of a team checkpoint's content."""
     return hash_parts(b"", *_parts(command, members))
 

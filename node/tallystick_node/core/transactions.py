@@ -125,15 +125,18 @@ def transact(tables: Tables, command: Transact) -> Applied:
     known = find_first_attempt(tables, command)
     if known is not None:
         return Applied(replay(tables, command, known))
-    check_not_erased(tables, command)
+    _check_not_erased(tables, command)
     return Applied(*append_parts(tables, command))
 
 
 def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, tuple[MutationEvent, ...]]:
     """Apply a transaction that is no retry, and return its result and events. Raises as `transact`."""
-    logs = [_checked(tables, at, part, command.schemas) for at, part in enumerate(command.parts)]
-    rising = [_raised(tables, at, part, log) for at, (part, log) in enumerate(zip(command.parts, logs, strict=True))]
-    offsets = offsets_of(command, by_name=command.version > 0)
+    logs = [_check_part(tables, at, part, command.schemas) for at, part in enumerate(command.parts)]
+    new_versions = [
+        _find_version_changes(tables, at, part, log)
+        for at, (part, log) in enumerate(zip(command.parts, logs, strict=True))
+    ]
+    offsets = _offsets_of(command, by_name=command.version > 0)
     appending = sorted(
         [(at, log) for at, log in enumerate(logs) if command.parts[at].mutations], key=lambda each: offsets[each[0]]
     )
@@ -143,10 +146,10 @@ def append_parts(tables: Tables, command: Transact) -> tuple[TransactionResult, 
     documents = dict(zip([at for at, _ in appending], load_states(tables, [log for _, log in appending]), strict=True))
     command = _apply_parts(command, documents)
     events: list[MutationEvent] = []
-    keys = keys_of_parts(command)
-    outcomes = [_seen(part) for part in command.parts]
+    keys = _keys_of_parts(command)
+    outcomes = [_result_of_check(part) for part in command.parts]
     for at, log in appending:
-        decided = _write(tables, command, at, log, documents[at], rising[at], keys[at])
+        decided = _write(tables, command, at, log, documents[at], new_versions[at], keys[at])
         events += decided
         outcomes[at] = append_result(decided[-1], len(decided))
     return TransactionResult(tables.position, tuple(outcomes)), tuple(events)
@@ -187,20 +190,6 @@ def mutation_offsets(sizes: Sequence[tuple[Target, int]], *, by_name: bool) -> l
     return offsets
 
 
-def offsets_of(command: Transact, *, by_name: bool) -> list[int]:
-    """Return `mutation_offsets` of a transaction's parts."""
-    return mutation_offsets([(part.target, len(part.mutations)) for part in command.parts], by_name=by_name)
-
-
-def keys_of_parts(command: Transact) -> list[Idempotency | None]:
-    """Return for each part the key that its log will remember, or None."""
-    key = command.idempotency
-    if key is None or not command.version:
-        return [key, *[None] * (len(command.parts) - 1)]
-    shared = Idempotency(_shared_name(command, key.key), command.fingerprint)
-    return [Idempotency(key.key, command.fingerprint), *[shared] * (len(command.parts) - 1)]
-
-
 def find_first_attempt(tables: Tables, command: Transact) -> FirstAttempt | None:
     """Return the first attempt if this is a retry, else None.
 
@@ -221,7 +210,7 @@ def find_first_attempt(tables: Tables, command: Transact) -> FirstAttempt | None
                 continue
             by_name = known.fingerprint == command.fingerprint
             if by_name or (at == 0 and known.fingerprint == key.fingerprint):
-                offset = offsets_of(command, by_name=by_name)[at]
+                offset = _offsets_of(command, by_name=by_name)[at]
                 return FirstAttempt(known.position - offset - len(part.mutations), by_name)
         is_reused = is_reused or shared is not None or (at == 0 and own is not None)
     if is_reused:
@@ -229,7 +218,33 @@ def find_first_attempt(tables: Tables, command: Transact) -> FirstAttempt | None
     return None
 
 
-def check_not_erased(tables: Tables, command: Transact) -> None:
+def replay(tables: Tables, command: Transact, known: FirstAttempt) -> TransactionResult:
+    """Return the result of a transaction's first attempt."""
+    offsets = _offsets_of(command, by_name=known.by_name)
+    answers = [
+        _replay_part(tables, part, known.before + offset + len(part.mutations))
+        if part.mutations
+        else _result_of_check(part)._replace(replayed=True)
+        for part, offset in zip(command.parts, offsets, strict=True)
+    ]
+    return TransactionResult(max(answer.position for answer in answers), tuple(answers), replayed=True)
+
+
+def _offsets_of(command: Transact, *, by_name: bool) -> list[int]:
+    """Return `mutation_offsets` of a transaction's parts."""
+    return mutation_offsets([(part.target, len(part.mutations)) for part in command.parts], by_name=by_name)
+
+
+def _keys_of_parts(command: Transact) -> list[Idempotency | None]:
+    """Return for each part the key that its log will remember, or None."""
+    key = command.idempotency
+    if key is None or not command.version:
+        return [key, *[None] * (len(command.parts) - 1)]
+    shared = Idempotency(_shared_name(command, key.key), command.fingerprint)
+    return [Idempotency(key.key, command.fingerprint), *[shared] * (len(command.parts) - 1)]
+
+
+def _check_not_erased(tables: Tables, command: Transact) -> None:
     """Raise `Invalid` (`KEY_REUSED`) if the transaction would create an erased agent that it had appended to."""
     if command.idempotency is None:
         return
@@ -266,31 +281,19 @@ def _add_part_to_error(at: int, part: Part) -> Iterator[None]:
         raise
 
 
-def replay(tables: Tables, command: Transact, known: FirstAttempt) -> TransactionResult:
-    """Return the result of a transaction's first attempt."""
-    offsets = offsets_of(command, by_name=known.by_name)
-    answers = [
-        _recalled(tables, part, known.before + offset + len(part.mutations))
-        if part.mutations
-        else _seen(part)._replace(replayed=True)
-        for part, offset in zip(command.parts, offsets, strict=True)
-    ]
-    return TransactionResult(max(answer.position for answer in answers), tuple(answers), replayed=True)
-
-
-def _recalled(tables: Tables, part: Part, position: int) -> AppendResult:
+def _replay_part(tables: Tables, part: Part, position: int) -> AppendResult:
     event = tables.find_mutation(position)
     if event is None or event.target != part.target:
         return AppendResult(position, 0, 0, NO_HASH, 0, replayed=True)
     return append_result(event, len(part.mutations), replayed=True)
 
 
-def _seen(part: Part) -> AppendResult:
+def _result_of_check(part: Part) -> AppendResult:
     """Return the result of a part without mutations."""
     return AppendResult(0, 0, part.expected_seq or 0, NO_HASH, 0)
 
 
-def _checked(tables: Tables, at: int, part: Part, checked: int) -> LogRecord | None:
+def _check_part(tables: Tables, at: int, part: Part, checked: int) -> LogRecord | None:
     """Check that a part may append to its log, and return the log; None if the log is new."""
     with _add_part_to_error(at, part):
         log = tables.log(part.target)
@@ -306,7 +309,7 @@ def _checked(tables: Tables, at: int, part: Part, checked: int) -> LogRecord | N
         return log
 
 
-def _raised(tables: Tables, at: int, part: Part, log: LogRecord | None) -> list[tuple[int, StateSchema]]:
+def _find_version_changes(tables: Tables, at: int, part: Part, log: LogRecord | None) -> list[tuple[int, StateSchema]]:
     with _add_part_to_error(at, part):
         return schemas.find_version_changes(tables, log or LogRecord(number=0, target=part.target), part.mutations)
 
@@ -317,7 +320,7 @@ def _write(
     at: int,
     log: LogRecord | None,
     document: EditableState,
-    rising: Sequence[tuple[int, StateSchema]],
+    new_versions: Sequence[tuple[int, StateSchema]],
     key: Idempotency | None,
 ) -> list[MutationEvent]:
     part = command.parts[at]
@@ -327,7 +330,7 @@ def _write(
     tables.add_mutations(log.number, events)
     record_observations(tables, log, part.mutations, events)
     record_merges(tables, log, part.mutations, events)
-    schemas.save_version_changes(tables, log.number, rising)
+    schemas.save_version_changes(tables, log.number, new_versions)
     tables.save_log(next_log_record(log, events[-1], part.mutations, document), document)
     payloads.add_mutation_references(tables, log.number, events, part.mutations)
     return events

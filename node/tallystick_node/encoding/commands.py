@@ -27,10 +27,7 @@ from tallystick_node.core import limits
 from tallystick_node.core.access import Checked
 from tallystick_node.core.agent_deletions import DeleteAgents, NamedDeletion
 from tallystick_node.core.branches import Fork, ForkTeam
-from tallystick_node.core.checks import (
-    check_bytes,
-    check_idempotency,
-)
+from tallystick_node.core.checks import check_bytes, check_idempotency
 from tallystick_node.core.logs import AgentCommand, Append, Checkpoint, DeleteAgent
 from tallystick_node.core.retention import RetentionPolicy, SetRetention
 from tallystick_node.core.schemas import Compatibility, RegisterSchema, Subject, SubjectKind

@@ -20,9 +20,7 @@ from tallystick_node.core.teams import TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency
 from tallystick_node.encoding.commands import FINGERPRINT_BYTES, checked_message, hash_message
-from tallystick_node.encoding.mutations import (
-    without_observed,
-)
+from tallystick_node.encoding.mutations import without_observed
 
 _CommandT = TypeVar("_CommandT", bound=Unchecked)
 

@@ -28,7 +28,7 @@ KEPT_UPSERT: Final = "INSERT OR REPLACE INTO kept_states VALUES (?, ?, ?, ?, ?, 
 KEPT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum, state FROM kept_states"
 """Start of each query whose rows `kept_of` reads."""
 
-POINT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum FROM kept_states"
+_POINT_SELECT: Final = "SELECT log, seq, position, time_unix_ms, hash, digest, sum FROM kept_states"
 """Start of each query whose rows `point_of` reads."""
 
 _START = Point(0, 0, 0, NO_HASH)
@@ -166,7 +166,7 @@ def _kept_point(sql: SqliteConnection, line: Sequence[AncestrySegment], seq: int
     for stretch in line:
         if not stretch.log.fork_seq <= seq <= stretch.last_seq:
             continue
-        row = sql.row(f"{POINT_SELECT} WHERE log = ? AND seq = ?", (stretch.log.number, seq))
+        row = sql.row(f"{_POINT_SELECT} WHERE log = ? AND seq = ?", (stretch.log.number, seq))
         if row is not None:
             found, point = point_of(sql, row)
             if (found, point.seq) != (stretch.log.number, seq):

@@ -51,7 +51,7 @@ not used again.
 OBSERVATION_SELECT: Final = "SELECT log, other, seq, other_seq, other_position, sum FROM observations"
 """Start of each query whose rows `observation_of` reads."""
 
-OBSERVATION_INSERT: Final = "INSERT INTO observations VALUES (?, ?, ?, ?, ?, ?)"
+_OBSERVATION_INSERT: Final = "INSERT INTO observations VALUES (?, ?, ?, ?, ?, ?)"
 
 _FORGET: Final = (
     "DELETE FROM observations WHERE log = ? AND seq < ? AND EXISTS (SELECT 1 FROM observations AS later"
@@ -73,7 +73,7 @@ class SqlObservationTables:
         return self.at(log_number, other, MAX_INTEGER)
 
     def add(self, observations: Sequence[Observation]) -> None:
-        self._sql.execute_many(OBSERVATION_INSERT, [observation_row(each) for each in observations])
+        self._sql.execute_many(_OBSERVATION_INSERT, [observation_row(each) for each in observations])
 
     def at(self, log_number: int, other: int, seq: int) -> Observation | None:
         """Return the newest observation of the log `other` up to a sequence number of the log, or None."""
@@ -136,17 +136,6 @@ def forget_observations(sql: SqliteConnection, log_number: int, seq: int) -> Non
     So everything that the writer of the mutation at `seq` knew is still stored.
     """
     sql.execute(_FORGET, (log_number, seq, seq))
-
-
-def _check_order(sql: SqliteConnection, found: Observation) -> None:
-    """Check that the observed mutation was committed before its reader, as far as both are retained."""
-    query = "SELECT position FROM events WHERE kind = 1 AND log = ? AND seq = ?"
-    position = sql.row(query, (found.log, found.seq))
-    other = sql.row(query, (abs(found.other), found.other_seq))
-    if (position is not None and position[0] <= found.other_position) or other not in (None, (found.other_position,)):
-        raise DatabaseDamagedError(
-            sql.path, f"log {found.log}: the observations at seq {found.seq} do not match its mutation"
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +276,17 @@ class CausalityQueries:
         """Return whether observations of the log may have been removed with its oldest mutations."""
         anchor = load_anchor(self._sql, number)
         return anchor is not None and seq < anchor.point.seq
+
+
+def _check_order(sql: SqliteConnection, found: Observation) -> None:
+    """Check that the observed mutation was committed before its reader, as far as both are retained."""
+    query = "SELECT position FROM events WHERE kind = 1 AND log = ? AND seq = ?"
+    position = sql.row(query, (found.log, found.seq))
+    other = sql.row(query, (abs(found.other), found.other_seq))
+    if (position is not None and position[0] <= found.other_position) or other not in (None, (found.other_position,)):
+        raise DatabaseDamagedError(
+            sql.path, f"log {found.log}: the observations at seq {found.seq} do not match its mutation"
+        )
 
 
 def _path(

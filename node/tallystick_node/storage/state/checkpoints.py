@@ -29,7 +29,7 @@ def checkpoint_of(sql: SqliteConnection, log_number: int, target: Target, row: R
     """
     *columns, stored, time_unix_ms, actor, hash_, observed = row
     position, log, seq, *rest = columns
-    more = checkpoint_more(time_unix_ms, actor, hash_, observed)
+    more = _checkpoint_more(time_unix_ms, actor, hash_, observed)
     check_sum(sql.path, f"the checkpoint at position {position}", stored, *columns, *more)
     if log != log_number:
         raise DatabaseDamagedError(sql.path, f"the checkpoint at position {position} is not of log {log_number}")
@@ -40,13 +40,8 @@ def checkpoint_row(log_number: int, event: CheckpointEvent) -> Row:
     """Return the row of a checkpoint in `checkpoints`. Its event has a row in `events` too."""
     place = (event.position, log_number, event.seq)
     row = (*place, event.name, event.step, event.metadata, event.pending_calls, event.state_digest)
-    total = row_sum(*row, *checkpoint_more(event.time_unix_ms, event.actor, event.hash, event.observed))
+    total = row_sum(*row, *_checkpoint_more(event.time_unix_ms, event.actor, event.hash, event.observed))
     return (*row, total)
-
-
-def checkpoint_more(time_unix_ms: Column, actor: Column, hash_: Column, observed: Column) -> tuple[Column, ...]:
-    """Return the columns of its event that a checkpoint's checksum covers. Older versions wrote no `observed`."""
-    return (time_unix_ms, actor, hash_, observed) if observed else (time_unix_ms, actor, hash_)
 
 
 def checkpoint_remains_body(event: CheckpointEvent) -> bytes:
@@ -60,3 +55,8 @@ def checkpoint_remains_of(
     """Decode what stays of a removed checkpoint; the caller has verified the checksum of its row."""
     name, step = orjson.loads(body)
     return CheckpointEvent(position, target, seq, time_unix_ms, actor, hash_, name, step, b"", b"", b"")
+
+
+def _checkpoint_more(time_unix_ms: Column, actor: Column, hash_: Column, observed: Column) -> tuple[Column, ...]:
+    """Return the columns of its event that a checkpoint's checksum covers. Older versions wrote no `observed`."""
+    return (time_unix_ms, actor, hash_, observed) if observed else (time_unix_ms, actor, hash_)

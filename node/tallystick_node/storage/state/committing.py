@@ -27,7 +27,7 @@ from tallystick_node.storage import limits
 from tallystick_node.storage.errors import DiskFailedError, DiskFullError
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.meta import AppliedState, save_meta
-from tallystick_node.storage.state.tables import SqlTables, WaitingRows
+from tallystick_node.storage.state.tables import BufferedRows, SqlTables
 
 SUFFIX: Final = "-applied"
 """Added to the name of the database."""
@@ -86,7 +86,7 @@ class AppliedMark:
         os.close(self._fd)
 
 
-class Committing:
+class Committer:
     """The transactions of the thread that applies entries.
 
     Args:
@@ -111,17 +111,17 @@ class Committing:
         self._reached = Reached(0, 0, b"")
         self._commands = 0
         """Number of commands applied since the last commit."""
-        self._shown: WaitingRows | None = None
+        self._shown: BufferedRows | None = None
         """The buffered rows, while an open transaction that will be rolled back shows them to reads."""
 
-    def begin(self) -> WaitingRows:
+    def begin(self) -> BufferedRows:
         """Start an `apply`, and return the rows buffered before it, for `undo`. The caller holds the lock."""
         if self._shown is not None:
             self._roll_back()
             self._tables.put_back(self._shown)
             self._shown = None
         self._sql.before_use = self._sql.begin
-        return self._tables.waiting_rows()
+        return self._tables.buffered_rows()
 
     def end(self, reached: Reached, commands: int) -> None:
         """Commit the rows of the `apply`, or keep them buffered. Raises as `Database.apply`; call `undo` then."""
@@ -129,7 +129,7 @@ class Committing:
         if (
             self._sql.has_written
             or commands >= self._most_commands
-            or self._tables.waiting_bytes >= limits.WAITING_BYTES
+            or self._tables.buffered_bytes >= limits.WAITING_BYTES
             or not self._record(reached)
         ):
             self._commit(reached)
@@ -141,7 +141,7 @@ class Committing:
             self._sql.before_use = self._before_others
         self._reached, self._commands = reached, commands
 
-    def undo(self, before: WaitingRows) -> None:
+    def undo(self, before: BufferedRows) -> None:
         """Roll back the `apply` and restore the rows buffered before it."""
         self._roll_back()
         self._tables.reset(before)
@@ -197,7 +197,7 @@ class Committing:
         if self._sql.in_transaction:
             self._sql.execute("ROLLBACK")
 
-    def _keep_buffered(self, before: WaitingRows) -> None:
+    def _keep_buffered(self, before: BufferedRows) -> None:
         self._roll_back()
         self._tables.put_back(before)
         self._sql.before_use = self._before_others
@@ -209,7 +209,7 @@ class Committing:
             self._show()
 
     def _show(self) -> None:
-        before = self._tables.waiting_rows()
+        before = self._tables.buffered_rows()
         self._sql.before_use = self._sql.begin
         is_shown = False
         try:

@@ -98,7 +98,7 @@ class SqlContextTables:
         return record
 
     def save(self, record: ContextRecord) -> None:
-        row = context_row(record)
+        row = _context_row(record)
         self._sql.execute(_CONTEXT_UPSERT, row)
 
     def base(self, guid: bytes) -> bytes:
@@ -122,12 +122,12 @@ class SqlContextTables:
         return base
 
     def save_base(self, guid: bytes, epoch: int, base: bytes) -> None:
-        self._sql.execute("INSERT OR REPLACE INTO bases VALUES (?, ?, ?, ?)", base_row(guid, epoch, base))
+        self._sql.execute("INSERT OR REPLACE INTO bases VALUES (?, ?, ?, ?)", _base_row(guid, epoch, base))
 
     def delete(self, record: ContextRecord, position: int) -> None:
         for table in ("contexts", "bases", "versions"):
             self._sql.execute(f"DELETE FROM {table} WHERE guid = ?", (record.guid,))  # noqa: S608
-        row = deletion_row(DeletedContext(position, record.namespace, record.name, record.guid))
+        row = _deletion_row(DeletedContext(position, record.namespace, record.name, record.guid))
         self._sql.execute("INSERT INTO context_deletions VALUES (?, ?, ?, ?, ?)", row)
 
     def deletion(self, guid: bytes) -> DeletedContext | None:
@@ -156,7 +156,7 @@ class SqlContextTables:
         return first + count
 
     def add_writers(self, event: WriterIdsEvent) -> None:
-        self._sql.execute("INSERT INTO writers VALUES (?, ?, ?, ?, ?, ?)", writers_row(event))
+        self._sql.execute("INSERT INTO writers VALUES (?, ?, ?, ?, ?, ?)", _writers_row(event))
 
     def version(self, guid: bytes, name: str) -> VersionRecord | None:
         row = self._sql.row(f"{VERSION_SELECT} WHERE guid = ? AND name = ?", (guid, name))
@@ -167,7 +167,7 @@ class SqlContextTables:
         return version
 
     def add_version(self, version: VersionRecord, content: bytes) -> None:
-        row = version_row(version, content)
+        row = _version_row(version, content)
         self._sql.execute("INSERT INTO versions VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
 
     def _check(self, what: str, is_it: bool) -> None:
@@ -282,18 +282,10 @@ def context_of(sql: SqliteConnection, row: Row) -> ContextRecord:
     return ContextRecord(*columns)
 
 
-def context_row(record: ContextRecord) -> tuple[Value, ...]:
-    return _summed(astuple(record))
-
-
 def deletion_of(sql: SqliteConnection, row: Row) -> DeletedContext:
     *columns, stored = row
     check_sum(sql.path, "the deletion of a context", stored, *columns)
     return DeletedContext(*columns)
-
-
-def deletion_row(deletion: DeletedContext) -> tuple[Value, ...]:
-    return _summed(astuple(deletion))
 
 
 def version_of(sql: SqliteConnection, row: Row) -> VersionRecord:
@@ -303,23 +295,6 @@ def version_of(sql: SqliteConnection, row: Row) -> VersionRecord:
     position, guid, name, epoch, cursor, *target = columns[:8]
     named = Target(*target) if tuple(target) != _NO_TARGET else None
     return VersionRecord(position, guid, name, epoch, cursor, named, *columns[8:])
-
-
-def version_row(version: VersionRecord, content: bytes) -> tuple[Value, ...]:
-    columns: tuple[Value, ...] = (
-        version.position,
-        version.guid,
-        version.name,
-        version.epoch,
-        version.cursor,
-        *(version.target or _NO_TARGET),
-        version.checkpoint,
-        version.actor,
-        version.time_unix_ms,
-        version.digest,
-        version.size_bytes,
-    )
-    return (*columns, content, row_sum(*columns))
 
 
 def check_content(sql: SqliteConnection, version: VersionRecord, content: bytes) -> bytes:
@@ -338,11 +313,36 @@ def writers_of(sql: SqliteConnection, row: Row) -> tuple[int, int, str, str, int
     return first, count, namespace, actor, position
 
 
-def writers_row(event: WriterIdsEvent) -> tuple[Value, ...]:
+def _context_row(record: ContextRecord) -> tuple[Value, ...]:
+    return _summed(astuple(record))
+
+
+def _deletion_row(deletion: DeletedContext) -> tuple[Value, ...]:
+    return _summed(astuple(deletion))
+
+
+def _version_row(version: VersionRecord, content: bytes) -> tuple[Value, ...]:
+    columns: tuple[Value, ...] = (
+        version.position,
+        version.guid,
+        version.name,
+        version.epoch,
+        version.cursor,
+        *(version.target or _NO_TARGET),
+        version.checkpoint,
+        version.actor,
+        version.time_unix_ms,
+        version.digest,
+        version.size_bytes,
+    )
+    return (*columns, content, row_sum(*columns))
+
+
+def _writers_row(event: WriterIdsEvent) -> tuple[Value, ...]:
     return _summed((event.first, event.count, event.namespace, event.actor, event.position))
 
 
-def base_row(guid: bytes, epoch: int, base: bytes) -> tuple[Value, ...]:
+def _base_row(guid: bytes, epoch: int, base: bytes) -> tuple[Value, ...]:
     return _summed((guid, epoch, base))
 
 

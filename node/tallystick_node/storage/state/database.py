@@ -23,7 +23,7 @@ from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.errors import DiskFullError, StorageError
 from tallystick_node.storage.files import RealFiles
 from tallystick_node.storage.sqlite import SqliteConnection, close_on_error
-from tallystick_node.storage.state.committing import AppliedEntry, AppliedMark, Committing, Reached
+from tallystick_node.storage.state.committing import AppliedEntry, AppliedMark, Committer, Reached
 from tallystick_node.storage.state.export import ExportStoppedError, SnapshotFile, export, rewrite
 from tallystick_node.storage.state.lost_events import EventMark, newest_events
 from tallystick_node.storage.state.meta import RecentDigests, load_members, load_meta, save_members
@@ -84,7 +84,7 @@ class Database:
         self.kept_index: int | None = None
         self._durable_index = 0
         self._mark = mark
-        self._committing = Committing(sql, self._tables, self._checkpointing.committing, waiting_commands, mark)
+        self._committer = Committer(sql, self._tables, self._checkpointing.committing, waiting_commands, mark)
         self._load()
 
     @classmethod
@@ -183,17 +183,17 @@ class Database:
             return self._apply(entries)
 
     def _apply(self, entries: Sequence[Entry]) -> list[list[Applied]]:
-        before, is_done = self._committing.begin(), False
+        before, is_done = self._committer.begin(), False
         try:
             results, digests = self._apply_all(entries)
             index, term, _, _ = entries[-1]
             members = self._save_members(entries)
             commands = sum([len(commands) or 1 for _, _, commands, _ in entries])
-            self._committing.end(Reached(index, term, digests[-1]), commands)
+            self._committer.end(Reached(index, term, digests[-1]), commands)
             is_done = True
         finally:
             if not is_done:
-                self._committing.undo(before)
+                self._committer.undo(before)
         self.applied_index, self.applied_term, self.digest, self.members = index, term, digests[-1], members
         for entry, digest in zip(entries, digests, strict=True):
             self._digests.put(entry[0], digest)
@@ -206,7 +206,7 @@ class Database:
             DiskFullError: there is no space; they stay in memory.
             DatabaseDamagedError: the database is damaged; the node must stop.
         """
-        self._committing.commit()
+        self._committer.commit()
 
     def newest_events(self) -> list[EventMark]:
         """Commit, and return the newest events for `lost_events.lacks_events`. Raises as `commit`."""
@@ -257,13 +257,13 @@ class Database:
     def missing_states(self, commands: Iterable[Command]) -> list[LogRecord]:
         """Return the logs whose states the commands need, if these are not in memory and take long to rebuild."""
         tables, wanted = self._tables, dict[int, LogRecord]()
-        with self._committing.looking_up():
+        with self._committer.looking_up():
             for command in commands:
                 for target in changed_logs(command):
                     log = tables.log(target)
                     if log is not None and tables.cached_document(log) is None:
                         wanted[log.number] = log
-        if any(tables.is_waiting(log) for log in wanted.values()):
+        if any(tables.has_buffered_rows(log) for log in wanted.values()):
             self.commit()
         return [log for log in wanted.values() if rebuild_cost(self._sql, log) > limits.REBUILT_AT_ONCE_BYTES]
 
@@ -310,7 +310,7 @@ class Database:
         """
         self.pause_and_wait()
         self._checkpointing.end()
-        self._committing.forget()
+        self._committer.forget()
         self._sql.close()
         move()
         self._sql.reopen()
@@ -332,7 +332,7 @@ class Database:
         self._checkpointing.end()
         with suppress(DiskFullError, StorageError):  # the next start applies the entries from the journal again
             self.commit()
-        self._committing.forget()
+        self._committer.forget()
         self._sql.close()
         if self._mark is not None:
             self._mark.close()

@@ -47,12 +47,12 @@ _VALUES: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _INSERT: Final = f"INSERT INTO events VALUES {_VALUES}"  # noqa: S608
 _INSERT_MANY: Final = "INSERT OR FAIL INTO events VALUES " + ", ".join([_VALUES] * _ROWS_AT_ONCE)  # noqa: S608
 
-EVENT_COLUMNS: Final = (
+_EVENT_COLUMNS: Final = (
     "e.position, e.log, e.kind, e.seq, e.time_unix_ms, e.actor, e.hash, e.body, e.sum, l.namespace, l.agent, l.branch"
 )
 """Columns that `event_of` reads."""
 
-EVENT_SELECT: Final = f"SELECT {EVENT_COLUMNS} FROM events AS e LEFT JOIN logs AS l ON l.number = e.log"  # noqa: S608
+EVENT_SELECT: Final = f"SELECT {_EVENT_COLUMNS} FROM events AS e LEFT JOIN logs AS l ON l.number = e.log"  # noqa: S608
 """Start of each query whose rows `event_of` reads."""
 
 REMAINS_SELECT: Final = EVENT_SELECT.replace("FROM events", "FROM remains")
@@ -190,6 +190,11 @@ def event_bytes(event: Event) -> int:
             return 0
 
 
+@cache  # one entry for each class of events and of their fields
+def _field_types(of: type) -> dict[str, type]:
+    return get_type_hints(of, localns={"Target": Target})
+
+
 def _flatten(values: Iterable[object]) -> list[object]:
     """Return values for a JSON list: bytes as hexadecimal text, and the fields of a named tuple one by one."""
     flat: list[object] = []
@@ -206,8 +211,3 @@ def _unflatten(of: Any, values: Iterator[Any]) -> object:
     if hasattr(of, "_fields"):
         return of(*[_unflatten(each, values) for each in _field_types(of).values()])
     return bytes.fromhex(next(values)) if of is bytes else of(next(values))
-
-
-@cache  # one entry for each class of events and of their fields
-def _field_types(of: type) -> dict[str, type]:
-    return get_type_hints(of, localns={"Target": Target})

@@ -46,7 +46,7 @@ LEASE_SELECT: Final = (
 )
 """Start of each query whose rows `lease_of` reads. Only with `change = 1` it uses the partial index."""
 
-LEASE_UPSERT: Final = "INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_LEASE_UPSERT: Final = "INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
 class SqlLeaseTables:
@@ -66,7 +66,7 @@ class SqlLeaseTables:
         self._gathered: dict[Target, LeaseRecord] = {}
 
     @property
-    def waiting(self) -> dict[Target, LeaseRecord]:
+    def buffered(self) -> dict[Target, LeaseRecord]:
         """A copy of the buffered rows."""
         return self._gathered.copy()
 
@@ -87,7 +87,7 @@ class SqlLeaseTables:
         """Write buffered rows to the database."""
         self._sql.prepare()
         if self._gathered:
-            self._sql.execute_many(LEASE_UPSERT, [lease_row(record) for record in self._gathered.values()])
+            self._sql.execute_many(_LEASE_UPSERT, [_lease_row(record) for record in self._gathered.values()])
             self._gathered.clear()
 
     def lease(self, target: Target) -> LeaseRecord | None:
@@ -214,7 +214,28 @@ def lease_of(sql: SqliteConnection, row: Row) -> LeaseRecord:
     return LeaseRecord(Target(namespace, agent, branch), epoch, holder, ttl_ms, LeaseChange(change), *rest)
 
 
-def lease_row(record: LeaseRecord) -> tuple[Value, ...]:
+def check_leases(sql: SqliteConnection) -> None:
+    """Raise DatabaseDamagedError if a lease is damaged or missing."""
+    count = epochs = held = 0
+    with closing(sql.each(LEASE_SELECT)) as rows:
+        for row in rows:
+            lease = lease_of(sql, row)
+            count += 1
+            epochs += lease.epoch
+            held += lease.is_held
+            if sql.row("SELECT kind FROM events WHERE position = ? AND kind = 6", (lease.position,)) is None:
+                raise DatabaseDamagedError(sql.path, f"the lease of {lease.target} has no event")
+    if load_epoch_floor(sql):
+        is_complete = _has_newest_epochs(sql, count)
+    else:
+        is_complete = sql.row(f"SELECT count(*) {_ACQUISITIONS}") == (epochs,)
+    if not is_complete:
+        raise DatabaseDamagedError(sql.path, "a lease that was acquired is missing")
+    if sql.row("SELECT count(*) FROM leases WHERE change = 1") != (held,):
+        raise DatabaseDamagedError(sql.path, "a held lease is missing in its index")
+
+
+def _lease_row(record: LeaseRecord) -> tuple[Value, ...]:
     row = (
         *record.target,
         record.epoch,
@@ -240,24 +261,3 @@ def _has_newest_epochs(sql: SqliteConnection, lease_count: int) -> bool:
                 return False
             last_ones += lease.epoch == event.epoch
     return last_ones == lease_count
-
-
-def check_leases(sql: SqliteConnection) -> None:
-    """Raise DatabaseDamagedError if a lease is damaged or missing."""
-    count = epochs = held = 0
-    with closing(sql.each(LEASE_SELECT)) as rows:
-        for row in rows:
-            lease = lease_of(sql, row)
-            count += 1
-            epochs += lease.epoch
-            held += lease.is_held
-            if sql.row("SELECT kind FROM events WHERE position = ? AND kind = 6", (lease.position,)) is None:
-                raise DatabaseDamagedError(sql.path, f"the lease of {lease.target} has no event")
-    if load_epoch_floor(sql):
-        is_complete = _has_newest_epochs(sql, count)
-    else:
-        is_complete = sql.row(f"SELECT count(*) {_ACQUISITIONS}") == (epochs,)
-    if not is_complete:
-        raise DatabaseDamagedError(sql.path, "a lease that was acquired is missing")
-    if sql.row("SELECT count(*) FROM leases WHERE change = 1") != (held,):
-        raise DatabaseDamagedError(sql.path, "a held lease is missing in its index")

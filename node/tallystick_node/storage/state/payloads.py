@@ -67,15 +67,15 @@ PAYLOAD_SELECT: Final = (
 )
 """Start of each query whose rows `payload_of` reads. Only with `refs = 0` it uses the partial index."""
 
-CHUNK_SELECT: Final = "SELECT number, namespace, hash, size_bytes, holders, touched_unix_ms, sum FROM chunks"
+_CHUNK_SELECT: Final = "SELECT number, namespace, hash, size_bytes, holders, touched_unix_ms, sum FROM chunks"
 """Start of each query whose rows `chunk_of` reads. Only with `holders = 0` it uses the partial index."""
 
-USAGE_SELECT: Final = "SELECT namespace, stored_bytes, sum FROM payload_usage"
-"""Start of each query whose rows `usage_of` reads."""
+_USAGE_SELECT: Final = "SELECT namespace, stored_bytes, sum FROM payload_usage"
+"""Start of each query whose rows `_usage_of` reads."""
 
-PAYLOAD_UPSERT: Final = "INSERT OR REPLACE INTO payloads VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-CHUNK_INSERT: Final = "INSERT INTO chunks VALUES (?, ?, ?, ?, ?, ?, ?)"
-CHUNK_UPDATE: Final = "UPDATE chunks SET holders = ?, touched_unix_ms = ?, sum = ? WHERE number = ?"
+_PAYLOAD_UPSERT: Final = "INSERT OR REPLACE INTO payloads VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_CHUNK_INSERT: Final = "INSERT INTO chunks VALUES (?, ?, ?, ?, ?, ?, ?)"
+_CHUNK_UPDATE: Final = "UPDATE chunks SET holders = ?, touched_unix_ms = ?, sum = ? WHERE number = ?"
 
 
 class SqlPayloadTables:
@@ -90,16 +90,16 @@ class SqlPayloadTables:
         self._flush = flush
 
     def usage(self, namespace: str) -> PayloadUsage:
-        row = self._sql.row(f"{USAGE_SELECT} WHERE namespace = ?", (namespace,))
+        row = self._sql.row(f"{_USAGE_SELECT} WHERE namespace = ?", (namespace,))
         if row is None:
             return PayloadUsage(namespace)
-        usage = usage_of(self._sql, row)
+        usage = _usage_of(self._sql, row)
         self._check("the size of a namespace's payloads", usage.namespace == namespace)
         return usage
 
     def save_usage(self, usage: PayloadUsage) -> None:
         if usage.stored_bytes:
-            self._sql.execute("INSERT OR REPLACE INTO payload_usage VALUES (?, ?, ?)", usage_row(usage))
+            self._sql.execute("INSERT OR REPLACE INTO payload_usage VALUES (?, ?, ?)", _usage_row(usage))
         else:
             self._sql.execute("DELETE FROM payload_usage WHERE namespace = ?", (usage.namespace,))
 
@@ -122,7 +122,7 @@ class SqlPayloadTables:
         self.save(record)
 
     def save(self, record: PayloadRecord) -> None:
-        self._sql.execute(PAYLOAD_UPSERT, payload_row(record))
+        self._sql.execute(_PAYLOAD_UPSERT, _payload_row(record))
 
     def remove(self, record: PayloadRecord) -> None:
         for table in ("manifests", "payloads"):
@@ -144,7 +144,7 @@ class SqlPayloadTables:
         for first in range(0, len(wanted), _LOOKED_UP_AT_ONCE):
             some = wanted[first : first + _LOOKED_UP_AT_ONCE]
             which = ",".join("?" * len(some))
-            for row in self._sql.rows(f"{CHUNK_SELECT} WHERE namespace = ? AND hash IN ({which})", (namespace, *some)):
+            for row in self._sql.rows(f"{_CHUNK_SELECT} WHERE namespace = ? AND hash IN ({which})", (namespace, *some)):
                 record = chunk_of(self._sql, row)
                 self._check("a chunk", record.namespace == namespace and record.hash in hashes)
                 found[record.hash] = record
@@ -155,10 +155,10 @@ class SqlPayloadTables:
         number = (row[0] or 0) + 1 if row is not None else 1
         self._sql.execute("INSERT INTO chunk_contents VALUES (?, ?, ?)", (number, content, row_sum(number, content)))
         record = ChunkRecord(number, namespace, digest, len(content), 0, time_unix_ms)
-        self._sql.execute(CHUNK_INSERT, chunk_row(record))
+        self._sql.execute(_CHUNK_INSERT, _chunk_row(record))
 
     def save_chunks(self, records: Sequence[ChunkRecord]) -> None:
-        self._sql.execute_many(CHUNK_UPDATE, [chunk_update(record) for record in records])
+        self._sql.execute_many(_CHUNK_UPDATE, [_chunk_update(record) for record in records])
 
     def remove_chunks(self, records: Sequence[ChunkRecord]) -> None:
         numbers: list[tuple[Value, ...]] = [(record.number,) for record in records]
@@ -167,7 +167,7 @@ class SqlPayloadTables:
 
     def unused_chunks(self, namespace: str, before_unix_ms: int, limit: int) -> Sequence[ChunkRecord]:
         rows = self._sql.rows(
-            f"{CHUNK_SELECT} WHERE holders = 0 AND namespace = ? AND touched_unix_ms < ?"
+            f"{_CHUNK_SELECT} WHERE holders = 0 AND namespace = ? AND touched_unix_ms < ?"
             " ORDER BY touched_unix_ms, number LIMIT ?",
             (namespace, min(before_unix_ms, MAX_INTEGER), limit),
         )
@@ -237,8 +237,8 @@ class PayloadQueries:
 
     def usages(self, after: str, limit: int) -> Page[PayloadUsage]:
         """Return the stored sizes of the namespaces that have payloads, by name, after the name `after`."""
-        rows = self._sql.rows(f"{USAGE_SELECT} WHERE namespace > ? ORDER BY namespace LIMIT ?", (after, limit + 1))
-        return Page([usage_of(self._sql, row) for row in rows[:limit]], len(rows) > limit)
+        rows = self._sql.rows(f"{_USAGE_SELECT} WHERE namespace > ? ORDER BY namespace LIMIT ?", (after, limit + 1))
+        return Page([_usage_of(self._sql, row) for row in rows[:limit]], len(rows) > limit)
 
     def missing(self, namespace: str, hashes: Sequence[bytes]) -> list[bytes]:
         """Return those of the chunks that are not stored, in order and without duplicates."""
@@ -275,8 +275,8 @@ def check_payloads(sql: SqliteConnection) -> None:
     stored_bytes: Counter[str] = Counter()
     holders = _check_payloads(sql, _references(sql), stored_bytes)
     _check_chunks(sql, holders, stored_bytes)
-    with closing(sql.each(USAGE_SELECT)) as rows:
-        usages = {usage.namespace: usage.stored_bytes for usage in (usage_of(sql, row) for row in rows)}
+    with closing(sql.each(_USAGE_SELECT)) as rows:
+        usages = {usage.namespace: usage.stored_bytes for usage in (_usage_of(sql, row) for row in rows)}
     if usages != dict(stored_bytes):
         raise DatabaseDamagedError(sql.path, "the stored size of a namespace's payloads is wrong")
     for what, query in _HIDDEN.items():
@@ -291,10 +291,6 @@ def payload_of(sql: SqliteConnection, row: Row) -> PayloadRecord:
     return PayloadRecord(*columns)
 
 
-def payload_row(record: PayloadRecord) -> tuple[Value, ...]:
-    return (*record, row_sum(*record))
-
-
 def chunk_of(sql: SqliteConnection, row: Row) -> ChunkRecord:
     """Return a chunk without its content."""
     columns, stored = row[:-1], row[-1]
@@ -305,15 +301,6 @@ def chunk_of(sql: SqliteConnection, row: Row) -> ChunkRecord:
     if not is_valid:
         raise DatabaseDamagedError(sql.path, "the record of a chunk does not match its checksum")
     return ChunkRecord._make(columns)
-
-
-def chunk_row(record: ChunkRecord) -> tuple[Value, ...]:
-    return (*record, chunk_sum(record))
-
-
-def chunk_update(record: ChunkRecord) -> tuple[Value, ...]:
-    """Return the values for `CHUNK_UPDATE`."""
-    return (record.holders, record.touched_unix_ms, chunk_sum(record), record.number)
 
 
 def content_of(sql: SqliteConnection, row: Row | None, digest: bytes) -> bytes:
@@ -334,17 +321,6 @@ def manifest_of(sql: SqliteConnection, row: Row | None, record: PayloadRecord) -
     return manifest
 
 
-def usage_of(sql: SqliteConnection, row: Row) -> PayloadUsage:
-    """Return the stored size of a namespace's payloads."""
-    *columns, stored = row
-    check_sum(sql.path, "the size of a namespace's payloads", stored, *columns)
-    return PayloadUsage(*columns)
-
-
-def usage_row(usage: PayloadUsage) -> tuple[Value, ...]:
-    return (*usage, row_sum(*usage))
-
-
 def reference_row(log_number: int, seq: int, position: int) -> tuple[Value, ...]:
     """Return the row for a reference from a log to a payload."""
     row = (log_number, seq, position)
@@ -357,6 +333,30 @@ def check_reference(sql: SqliteConnection, row: Row) -> tuple[int, int, int]:
     if step_sum((log, seq, position)) != stored:
         raise DatabaseDamagedError(sql.path, "a reference to a payload does not match its checksum")
     return log, seq, position
+
+
+def _payload_row(record: PayloadRecord) -> tuple[Value, ...]:
+    return (*record, row_sum(*record))
+
+
+def _chunk_row(record: ChunkRecord) -> tuple[Value, ...]:
+    return (*record, chunk_sum(record))
+
+
+def _chunk_update(record: ChunkRecord) -> tuple[Value, ...]:
+    """Return the values for `_CHUNK_UPDATE`."""
+    return (record.holders, record.touched_unix_ms, chunk_sum(record), record.number)
+
+
+def _usage_of(sql: SqliteConnection, row: Row) -> PayloadUsage:
+    """Return the stored size of a namespace's payloads."""
+    *columns, stored = row
+    check_sum(sql.path, "the size of a namespace's payloads", stored, *columns)
+    return PayloadUsage(*columns)
+
+
+def _usage_row(usage: PayloadUsage) -> tuple[Value, ...]:
+    return (*usage, row_sum(*usage))
 
 
 def _references(sql: SqliteConnection) -> Counter[int]:
@@ -396,7 +396,7 @@ def _check_payloads(
 
 
 def _check_chunks(sql: SqliteConnection, holders: Counter[tuple[str, bytes]], stored_bytes: Counter[str]) -> None:
-    with closing(sql.each(CHUNK_SELECT)) as rows:
+    with closing(sql.each(_CHUNK_SELECT)) as rows:
         for row in rows:
             chunk = chunk_of(sql, row)
             if holders.pop((chunk.namespace, chunk.hash), 0) != chunk.holders:

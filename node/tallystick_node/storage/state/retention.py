@@ -115,7 +115,7 @@ RETENTION_TABLES: Final = (
 - `compacted` has the global position of the newest removed mutation of each namespace.
 """
 
-RETENTION_UPSERT: Final = "INSERT OR REPLACE INTO retention VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_RETENTION_UPSERT: Final = "INSERT OR REPLACE INTO retention VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 _AFTER_NAME: Final = "\x01"
 """A name with this suffix sorts after the name itself and before every longer name."""
@@ -146,7 +146,7 @@ class SqlRetentionTables:
         return [retention_of(self._sql, row) for row in self._sql.rows("SELECT * FROM retention ORDER BY namespace")]
 
     def save_policy(self, record: RetentionRecord) -> None:
-        self._sql.execute(RETENTION_UPSERT, retention_row(record))
+        self._sql.execute(_RETENTION_UPSERT, _retention_row(record))
 
     def anchor(self, log: LogRecord) -> Anchor | None:
         return load_anchor(self._sql, log.number)
@@ -311,23 +311,6 @@ def retention_of(sql: SqliteConnection, row: Row) -> RetentionRecord:
     return RetentionRecord(namespace, policy, time_unix_ms, position, actor)
 
 
-def retention_row(record: RetentionRecord) -> tuple[Value, ...]:
-    row = (record.namespace, *record.policy, record.time_unix_ms, record.position, record.actor)
-    return (*row, row_sum(*row))
-
-
-def _shared_seq(logs: dict[int, LogRecord], anchors: dict[int, Anchor], user: LogRecord, number: int) -> int | None:
-    """Return the last mutation of log `number` that the log `user` needs, or None if it needs none."""
-    log, last_seq = user, user.seq
-    while log.number != number:
-        anchor = anchors.get(log.number)
-        if not log.parent or (anchor is not None and anchor.point.seq <= last_seq):
-            return None
-        last_seq = min(last_seq, log.fork_seq)
-        log = logs[log.parent]
-    return last_seq
-
-
 class RetentionQueries:
     """Queries of retention, on the connection of the thread that applies entries."""
 
@@ -380,3 +363,20 @@ class RetentionQueries:
             (namespace, first, end),
         )
         return int(row[0]) if row is not None else 0
+
+
+def _retention_row(record: RetentionRecord) -> tuple[Value, ...]:
+    row = (record.namespace, *record.policy, record.time_unix_ms, record.position, record.actor)
+    return (*row, row_sum(*row))
+
+
+def _shared_seq(logs: dict[int, LogRecord], anchors: dict[int, Anchor], user: LogRecord, number: int) -> int | None:
+    """Return the last mutation of log `number` that the log `user` needs, or None if it needs none."""
+    log, last_seq = user, user.seq
+    while log.number != number:
+        anchor = anchors.get(log.number)
+        if not log.parent or (anchor is not None and anchor.point.seq <= last_seq):
+            return None
+        last_seq = min(last_seq, log.fork_seq)
+        log = logs[log.parent]
+    return last_seq

@@ -34,7 +34,7 @@ NAMESPACES_KEPT: Final = 1024
 STATES_KEPT: Final = 16_384
 """Logs for which the schema version of their state is cached, likewise."""
 
-REGISTRY_TABLES: Final = (
+SCHEMA_TABLES: Final = (
     """CREATE TABLE schemas (
         namespace TEXT NOT NULL, of INTEGER NOT NULL, name TEXT NOT NULL, version INTEGER NOT NULL,
         position INTEGER NOT NULL, document BLOB NOT NULL, hash BLOB NOT NULL, compatibility INTEGER NOT NULL,
@@ -54,18 +54,18 @@ REGISTRY_TABLES: Final = (
 
 _COLUMNS: Final = "position, namespace, of, name, version, document, hash, compatibility, actor, time_unix_ms, sum"
 
-SCHEMA_SELECT: Final = f"SELECT {_COLUMNS} FROM schemas"  # noqa: S608
-"""Start of each query whose rows `schema_of` reads."""
+_SCHEMA_SELECT: Final = f"SELECT {_COLUMNS} FROM schemas"  # noqa: S608
+"""Start of each query whose rows `_schema_of` reads."""
 
-REGISTERED_SELECT: Final = SCHEMA_SELECT.replace("document, ", "")
-"""The same query without the text of the schemas, for `registered_of`."""
+_REGISTERED_SELECT: Final = _SCHEMA_SELECT.replace("document, ", "")
+"""The same query without the text of the schemas, for `_registered_of`."""
 
-SCHEMA_INSERT: Final = f"INSERT INTO schemas ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+_SCHEMA_INSERT: Final = f"INSERT INTO schemas ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
 
 STATE_VERSION_SELECT: Final = "SELECT log, seq, prefix, version, sum FROM state_versions"
 """Start of each query whose rows `state_version_of` reads."""
 
-STATE_VERSION_INSERT: Final = "INSERT INTO state_versions VALUES (?, ?, ?, ?, ?)"
+_STATE_VERSION_INSERT: Final = "INSERT INTO state_versions VALUES (?, ?, ?, ?, ?)"
 
 _UNPAIRED: Final = {
     "a schema": "SELECT 1 FROM schemas AS s LEFT JOIN events AS e"
@@ -96,7 +96,7 @@ class _Known:
             self.lengths = tuple(sorted({*self.lengths, len(subject.name)}, reverse=True))
 
 
-class SqlRegistryTables:
+class SqlSchemaTables:
     """SQLite implementation of `tallystick_node.core.schemas.SchemaTables`.
 
     Args:
@@ -125,19 +125,19 @@ class SqlRegistryTables:
 
     def schema(self, namespace: str, subject: Subject, version: int) -> SchemaRecord | None:
         row = self._sql.row(
-            f"{SCHEMA_SELECT} WHERE namespace = ? AND of = ? AND name = ? AND version = ?",
+            f"{_SCHEMA_SELECT} WHERE namespace = ? AND of = ? AND name = ? AND version = ?",
             (namespace, int(subject.of), subject.name, min(version, MAX_INTEGER)),
         )
         if row is None:
             return None
-        record = schema_of(self._sql, row)
+        record = _schema_of(self._sql, row)
         if (record.namespace, record.subject, record.version) != (namespace, subject, version):
             raise DatabaseDamagedError(self._sql.path, "a lookup of a schema returned another one")
         return record
 
     def add(self, record: SchemaRecord) -> None:
         known = self._known(record.namespace)
-        self._sql.execute(SCHEMA_INSERT, schema_row(record))
+        self._sql.execute(_SCHEMA_INSERT, _schema_row(record))
         known.add(record.subject, record.version, record.position)
 
     def schema_for_agent(self, namespace: str, agent: str) -> StateSchema | None:
@@ -169,7 +169,7 @@ class SqlRegistryTables:
         return None
 
     def save_state_version(self, log_number: int, seq: int, schema: StateSchema) -> None:
-        self._sql.execute(STATE_VERSION_INSERT, state_version_row(log_number, seq, schema))
+        self._sql.execute(_STATE_VERSION_INSERT, _state_version_row(log_number, seq, schema))
         self._keep(log_number, schema)
 
     def _newest(self, log_number: int, up_to: int) -> StateSchema | None:
@@ -196,8 +196,8 @@ class SqlRegistryTables:
             self._namespaces.move_to_end(namespace)
             return known
         known = _Known()
-        for row in self._sql.rows(f"{REGISTERED_SELECT} WHERE namespace = ? ORDER BY of, name, version", (namespace,)):
-            found, subject, version, position = registered_of(self._sql, row)
+        for row in self._sql.rows(f"{_REGISTERED_SELECT} WHERE namespace = ? ORDER BY of, name, version", (namespace,)):
+            found, subject, version, position = _registered_of(self._sql, row)
             if found != namespace or version != known.newest.get(subject, 0) + 1:
                 raise DatabaseDamagedError(
                     self._sql.path, f"the version before version {version} of {str(subject)!r} is missing"
@@ -226,7 +226,7 @@ class LogHead(NamedTuple):
 class SchemaQueries:
     """Queries of schemas, on the connection of the thread that applies entries."""
 
-    def __init__(self, sql: SqliteConnection, tables: Tables, registry: SqlRegistryTables) -> None:
+    def __init__(self, sql: SqliteConnection, tables: Tables, registry: SqlSchemaTables) -> None:
         self._sql = sql
         self._tables = tables
         self._registry = registry
@@ -269,11 +269,11 @@ class SchemaQueries:
             (of, name), version = after if after is not None else (Subject(SubjectKind.EVENT, ""), 0)
             where, values = "(of, name, version) > (?, ?, ?)", (int(of), name, version)
         rows = self._sql.each(
-            f"{SCHEMA_SELECT} WHERE namespace = ? AND {where} ORDER BY of, name, version LIMIT ?",
+            f"{_SCHEMA_SELECT} WHERE namespace = ? AND {where} ORDER BY of, name, version LIMIT ?",
             (namespace, *values, limit + 1),
         )
         with closing(rows):
-            page = take_page((schema_of(self._sql, row) for row in rows), limit, limits.PAGE_BYTES, _bytes)
+            page = take_page((_schema_of(self._sql, row) for row in rows), limit, limits.PAGE_BYTES, _bytes)
         if any(record.namespace != namespace or subject not in {None, record.subject} for record in page.items):
             raise DatabaseDamagedError(self._sql.path, "a lookup of schemas returned others")
         return page
@@ -329,46 +329,12 @@ class SchemaQueries:
         return found.version if found is not None and present is not None and found.prefix == present.prefix else 0
 
 
-def schema_of(sql: SqliteConnection, row: Row) -> SchemaRecord:
-    """Return a version of a schema. Raises DatabaseDamagedError if the row is damaged."""
-    *columns, stored = row
-    position, namespace, of, name, version, document, hash_, compatibility, *rest = columns
-    check_sum(sql.path, "a schema", stored, position, namespace, of, name, version, hash_, compatibility, *rest)
-    if type(document) is not bytes or hashlib.sha256(document).digest() != hash_:
-        raise DatabaseDamagedError(sql.path, "the text of a schema does not match its hash")
-    subject = Subject(SubjectKind(of), name)
-    return SchemaRecord(position, namespace, subject, version, document, hash_, Compatibility(compatibility), *rest)
-
-
-def schema_row(record: SchemaRecord) -> tuple[Value, ...]:
-    head = (record.position, record.namespace, int(record.subject.of), record.subject.name, record.version)
-    tail = (record.hash, int(record.compatibility), record.actor, record.time_unix_ms)
-    return (*head, record.document, *tail, row_sum(*head, *tail))
-
-
-def registered_of(sql: SqliteConnection, row: Row) -> tuple[str, Subject, int, int]:
-    """Return namespace, subject, version and position from a row of `REGISTERED_SELECT`. Raises as `schema_of`."""
-    *columns, stored = row
-    check_sum(sql.path, "a schema", stored, *columns)
-    position, namespace, of, name, version, *_ = columns
-    return namespace, Subject(SubjectKind(of), name), version, position
-
-
 def state_version_of(sql: SqliteConnection, row: Row) -> tuple[int, int, StateSchema]:
-    """Return a log's number, a seq, and the schema version of the state from there on. Raises as `schema_of`."""
+    """Return a log's number, a seq, and the schema version of the state from there on. Raises as `_schema_of`."""
     *columns, stored = row
     check_sum(sql.path, "the schema version of a state", stored, *columns)
     log, seq, prefix, version = columns
     return log, seq, StateSchema(prefix, version)
-
-
-def state_version_row(log_number: int, seq: int, schema: StateSchema) -> tuple[Value, ...]:
-    row = (log_number, seq, schema.prefix, schema.version)
-    return (*row, row_sum(*row))
-
-
-def _bytes(record: SchemaRecord) -> int:
-    return len(record.document)
 
 
 def check_registry(sql: SqliteConnection) -> None:
@@ -380,12 +346,46 @@ def check_registry(sql: SqliteConnection) -> None:
             raise DatabaseDamagedError(sql.path, f"{what} has no matching row in another table")
 
 
+def _schema_of(sql: SqliteConnection, row: Row) -> SchemaRecord:
+    """Return a version of a schema. Raises DatabaseDamagedError if the row is damaged."""
+    *columns, stored = row
+    position, namespace, of, name, version, document, hash_, compatibility, *rest = columns
+    check_sum(sql.path, "a schema", stored, position, namespace, of, name, version, hash_, compatibility, *rest)
+    if type(document) is not bytes or hashlib.sha256(document).digest() != hash_:
+        raise DatabaseDamagedError(sql.path, "the text of a schema does not match its hash")
+    subject = Subject(SubjectKind(of), name)
+    return SchemaRecord(position, namespace, subject, version, document, hash_, Compatibility(compatibility), *rest)
+
+
+def _schema_row(record: SchemaRecord) -> tuple[Value, ...]:
+    head = (record.position, record.namespace, int(record.subject.of), record.subject.name, record.version)
+    tail = (record.hash, int(record.compatibility), record.actor, record.time_unix_ms)
+    return (*head, record.document, *tail, row_sum(*head, *tail))
+
+
+def _registered_of(sql: SqliteConnection, row: Row) -> tuple[str, Subject, int, int]:
+    """Return namespace, subject, version and position from a row of `_REGISTERED_SELECT`. Raises as `_schema_of`."""
+    *columns, stored = row
+    check_sum(sql.path, "a schema", stored, *columns)
+    position, namespace, of, name, version, *_ = columns
+    return namespace, Subject(SubjectKind(of), name), version, position
+
+
+def _state_version_row(log_number: int, seq: int, schema: StateSchema) -> tuple[Value, ...]:
+    row = (log_number, seq, schema.prefix, schema.version)
+    return (*row, row_sum(*row))
+
+
+def _bytes(record: SchemaRecord) -> int:
+    return len(record.document)
+
+
 def _check_schemas(sql: SqliteConnection) -> None:
     count = version = 0
     before: tuple[str, Subject] | None = None
-    with closing(sql.each(f"{SCHEMA_SELECT} ORDER BY namespace, of, name, version")) as rows:
+    with closing(sql.each(f"{_SCHEMA_SELECT} ORDER BY namespace, of, name, version")) as rows:
         for row in rows:
-            record = schema_of(sql, row)
+            record = _schema_of(sql, row)
             of = (record.namespace, record.subject)
             count, version, before = count + 1, version + 1 if of == before else 1, of
             if record.version != version:

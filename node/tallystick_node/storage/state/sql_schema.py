@@ -26,7 +26,7 @@ from tallystick_node.storage.state.meta import AppliedState, save_members, save_
 from tallystick_node.storage.state.migrations import FORMAT_2, check_tables, from_1_to_2, from_2_to_3, from_3_to_4
 from tallystick_node.storage.state.payloads import PAYLOAD_TABLES
 from tallystick_node.storage.state.retention import RETENTION_TABLES
-from tallystick_node.storage.state.schemas import REGISTRY_TABLES
+from tallystick_node.storage.state.schemas import SCHEMA_TABLES
 from tallystick_node.storage.state.steps import STEP_TABLES
 from tallystick_node.storage.state.teams import TEAM_TABLES
 
@@ -52,7 +52,7 @@ _NEW_TABLES: Final = (
     *PAYLOAD_TABLES,
     *OBSERVATION_TABLES,
     *RETENTION_TABLES,
-    *REGISTRY_TABLES,
+    *SCHEMA_TABLES,
 )
 """Tables that format 4 added."""
 

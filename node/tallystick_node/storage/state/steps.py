@@ -59,8 +59,8 @@ TURN_SELECT: Final = "SELECT log, begun_seq, begun_position, ended_seq, ended_po
 """Start of each query whose rows `turn_of` reads. Only with `ended_seq > 0` it uses the partial index."""
 
 _STATUSES: Final = {int(status): status for status in StepStatus}
-STEP_UPSERT: Final = "INSERT OR REPLACE INTO steps VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-TURN_UPSERT: Final = "INSERT OR REPLACE INTO turns VALUES (?, ?, ?, ?, ?, ?)"
+_STEP_UPSERT: Final = "INSERT OR REPLACE INTO steps VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_TURN_UPSERT: Final = "INSERT OR REPLACE INTO turns VALUES (?, ?, ?, ?, ?, ?)"
 
 _ANCHORED: Final = (
     "WITH RECURSIVE line(log) AS (SELECT ?1 UNION SELECT b.parent FROM branches AS b JOIN line ON b.log = line.log)"
@@ -114,7 +114,7 @@ class SqlStepTables:
         return int(row[0] or 0) if row is not None else 0
 
     def save(self, log_number: int, record: StepRecord) -> None:
-        self._sql.execute(STEP_UPSERT, step_row(log_number, record))
+        self._sql.execute(_STEP_UPSERT, _step_row(log_number, record))
 
     def own_attempts(self, log_number: int, prefix: str) -> Generator[StepRecord, None, None]:
         query = f"{_STEPS} WHERE log = ? AND name >= ? ORDER BY name, attempt"
@@ -141,7 +141,7 @@ class SqlStepTables:
         return None
 
     def save_turn(self, log_number: int, record: TurnRecord) -> None:
-        self._sql.execute(TURN_UPSERT, turn_row(log_number, record))
+        self._sql.execute(_TURN_UPSERT, _turn_row(log_number, record))
 
     def last_turn_end(self, log: LogRecord) -> int:
         """Return the sequence number of the mutation that ended the last completed turn, or 0."""
@@ -339,11 +339,6 @@ def step_of(sql: SqliteConnection, row: Row, up_to: int) -> tuple[int, StepRecor
     return log, record
 
 
-def step_row(log_number: int, record: StepRecord) -> tuple[Value, ...]:
-    row = (log_number, record.name, record.attempt, int(record.status), *record[3:])
-    return (*row, step_sum(row))
-
-
 def turn_of(sql: SqliteConnection, row: Row, up_to: int) -> tuple[int, TurnRecord]:
     """Return a log's number, and a turn as it was at the sequence number `up_to`. Raises as `step_of`."""
     *columns, stored = row
@@ -351,28 +346,6 @@ def turn_of(sql: SqliteConnection, row: Row, up_to: int) -> tuple[int, TurnRecor
     log, *rest = columns
     record = TurnRecord(*rest)
     return log, replace(record, ended_seq=0, ended_position=0) if record.ended_seq > up_to else record
-
-
-def turn_row(log_number: int, record: TurnRecord) -> tuple[Value, ...]:
-    row = (log_number, record.begun_seq, record.begun_position, record.ended_seq, record.ended_position)
-    return (*row, row_sum(*row))
-
-
-def _first_of_each(streams: list[Generator[StepRead, None, None]]) -> Iterator[StepRead]:
-    """Merge steps by name. If several logs have a step, take it from the first of them."""
-    last = ""
-    for read in heapq.merge(*streams, key=lambda read: read.record.name):  # equal names keep the order of the streams
-        if read.record.name != last:
-            last = read.record.name
-            yield read
-
-
-def _result_bytes(read: StepReturnValue) -> int:
-    return len(read[2])
-
-
-def _end_bytes(read: StepRead) -> int:
-    return len(read.end.raw) if read.end is not None else 0
 
 
 def check_steps(sql: SqliteConnection) -> None:
@@ -393,6 +366,33 @@ def check_steps(sql: SqliteConnection) -> None:
         "SELECT count(*) FROM turns NOT INDEXED WHERE ended_seq > 0"
     ):
         raise DatabaseDamagedError(sql.path, "a completed turn is missing in its index")
+
+
+def _step_row(log_number: int, record: StepRecord) -> tuple[Value, ...]:
+    row = (log_number, record.name, record.attempt, int(record.status), *record[3:])
+    return (*row, step_sum(row))
+
+
+def _turn_row(log_number: int, record: TurnRecord) -> tuple[Value, ...]:
+    row = (log_number, record.begun_seq, record.begun_position, record.ended_seq, record.ended_position)
+    return (*row, row_sum(*row))
+
+
+def _first_of_each(streams: list[Generator[StepRead, None, None]]) -> Iterator[StepRead]:
+    """Merge steps by name. If several logs have a step, take it from the first of them."""
+    last = ""
+    for read in heapq.merge(*streams, key=lambda read: read.record.name):  # equal names keep the order of the streams
+        if read.record.name != last:
+            last = read.record.name
+            yield read
+
+
+def _result_bytes(read: StepReturnValue) -> int:
+    return len(read[2])
+
+
+def _end_bytes(read: StepRead) -> int:
+    return len(read.end.raw) if read.end is not None else 0
 
 
 def _check_begun(sql: SqliteConnection, log: int, position: int, seq: int) -> None:

@@ -47,7 +47,7 @@ from tallystick_node.storage.state.payloads import SqlPayloadTables
 from tallystick_node.storage.state.rebuild import RebuiltState, check_end, rebuild, rebuild_short
 from tallystick_node.storage.state.receipts import SqlReceiptTables
 from tallystick_node.storage.state.retention import SqlRetentionTables
-from tallystick_node.storage.state.schemas import SqlRegistryTables
+from tallystick_node.storage.state.schemas import SqlSchemaTables
 from tallystick_node.storage.state.snapshots import SnapshotPositions, marks_of_branch, write_if_due
 from tallystick_node.storage.state.steps import SqlStepTables
 from tallystick_node.storage.state.teams import SqlTeamTables
@@ -60,7 +60,7 @@ _NO_NAMES: Final = (None, None, None)
 _NOT_STORED: Final = StoredLog(LogRecord(0, Target("", "")), SnapshotPositions())
 
 
-class WaitingRows(NamedTuple):
+class BufferedRows(NamedTuple):
     """Buffered rows and the counters that belong to them."""
 
     events: list[StoredEvent]
@@ -82,7 +82,7 @@ class SqlTables:
         self._cache = LogCache(state_cache_bytes)
         self.heads = HeadCache()
         self._events: list[StoredEvent] = []
-        self.waiting_bytes = 0
+        self.buffered_bytes = 0
         self._logs: dict[Target, StoredLog] = {}
         self._keys: dict[tuple[int, str], tuple[int, RememberedKey]] = {}
         self._logs_with_keys: set[int] = set()  # of `_keys`, so that loading the keys of other logs needs no scan
@@ -94,7 +94,7 @@ class SqlTables:
         self.payloads = SqlPayloadTables(sql, self.flush)
         self.observations = SqlObservationTables(sql)
         self.merges = SqlMergeTables(sql, self.observations, self.flush)
-        self.schemas = SqlRegistryTables(sql, self.flush)
+        self.schemas = SqlSchemaTables(sql, self.flush)
         self.branches = SqlBranchTables(sql, self.flush, self._head_position)
         self.retention = SqlRetentionTables(sql, self, self.steps, self.merges)
         self.receipts = SqlReceiptTables(sql)
@@ -109,21 +109,21 @@ class SqlTables:
         self.agents = 0
         self.reset()
 
-    def waiting_rows(self) -> WaitingRows:
+    def buffered_rows(self) -> BufferedRows:
         """Return a copy of the buffered rows, to restore them after a `reset`."""
-        return WaitingRows(
+        return BufferedRows(
             self._events.copy(),
-            self.waiting_bytes,
+            self.buffered_bytes,
             self._logs.copy(),
             self._keys.copy(),
-            self.leases.waiting,
+            self.leases.buffered,
             self.leases.held_count,
             self.position,
             self.last_log,
             self.agents,
         )
 
-    def reset(self, waiting: WaitingRows | None = None) -> None:
+    def reset(self, buffered: BufferedRows | None = None) -> None:
         """Drop cached data, load the counters from the database, and restore buffered rows that are not in it yet."""
         self._cache.clear()
         self.heads.clear()
@@ -133,24 +133,24 @@ class SqlTables:
         self.erasures.reset()
         self.leases.forget()
         self.leases.epoch_floor = load_epoch_floor(self._sql)
-        if waiting is None:
+        if buffered is None:
             meta, held_count = load_meta(self._sql), self.leases.count_held()
-            waiting = WaitingRows([], 0, {}, {}, {}, held_count, meta.position, meta.last_log, meta.agents)
-        self.put_back(waiting)
+            buffered = BufferedRows([], 0, {}, {}, {}, held_count, meta.position, meta.last_log, meta.agents)
+        self.put_back(buffered)
 
-    def put_back(self, waiting: WaitingRows) -> None:
+    def put_back(self, buffered: BufferedRows) -> None:
         """Restore the buffered rows of a transaction that was rolled back."""
-        self._events, self.waiting_bytes = waiting.events, waiting.size_bytes
-        self._logs, self._keys = waiting.logs, waiting.keys
-        self._logs_with_keys = {log for log, _ in waiting.keys}
-        self.leases.put_back(waiting.leases, waiting.held_count)
-        self.position, self.last_log, self.agents = waiting.position, waiting.last_log, waiting.agents
+        self._events, self.buffered_bytes = buffered.events, buffered.size_bytes
+        self._logs, self._keys = buffered.logs, buffered.keys
+        self._logs_with_keys = {log for log, _ in buffered.keys}
+        self.leases.put_back(buffered.leases, buffered.held_count)
+        self.position, self.last_log, self.agents = buffered.position, buffered.last_log, buffered.agents
 
     def flush(self) -> None:
         """Write buffered rows to the database."""
         self._sql.prepare()
         self.leases.flush()
-        self.waiting_bytes = 0
+        self.buffered_bytes = 0
         if self._events:
             insert_events(self._sql, self._events)
             self._events.clear()
@@ -184,7 +184,7 @@ class SqlTables:
         """Return the state at the log's head, rebuilt from its mutations alone. None if the log is a branch, has a
         snapshot, or some mutations were removed.
         """
-        if self.is_waiting(log):
+        if self.has_buffered_rows(log):
             self.flush()
         stored = self._stored(log.target)
         if log.parent or stored is None or stored.marks != SnapshotPositions():
@@ -201,7 +201,7 @@ class SqlTables:
         self._cache.put_document(log.number, rebuilt.document)
         return rebuilt.document
 
-    def is_waiting(self, log: LogRecord) -> bool:
+    def has_buffered_rows(self, log: LogRecord) -> bool:
         """Return whether buffered rows may be needed to rebuild the state of a log."""
         return log.parent != 0 or log.target in self._logs
 
@@ -242,7 +242,7 @@ class SqlTables:
             rows.append((position, log_number, MUTATION, seq, time_ms, actor, bytearray(hash_), bytearray(raw), total))
             size_bytes += len(raw)
         self.position = events[-1].position
-        self.waiting_bytes += size_bytes
+        self.buffered_bytes += size_bytes
 
     def add_checkpoint(self, log_number: int, event: CheckpointEvent) -> None:
         self.add_log_event(log_number, event)

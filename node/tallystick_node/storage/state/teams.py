@@ -42,15 +42,15 @@ TEAM_TABLES: Final = (
 )
 """Tables of teams, added in format 4. The members are in one column, because they are always read together."""
 
-TEAM_SELECT: Final = (
+_TEAM_SELECT: Final = (
     "SELECT position, namespace, name, prefix, branch, actor, time_unix_ms, fingerprint, hash, metadata, bound, sum"
     " FROM team_checkpoints"
 )
-"""Start of each query whose rows `team_checkpoint_of` reads."""
+"""Start of each query whose rows `_team_checkpoint_of` reads."""
 
 _MEMBER_BYTES: Final = 256
-CUT_INSERT: Final = "INSERT INTO cut_points VALUES (?, ?, ?, ?, ?, ?, ?)"
-TEAM_INSERT: Final = "INSERT INTO team_checkpoints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_CUT_INSERT: Final = "INSERT INTO cut_points VALUES (?, ?, ?, ?, ?, ?, ?)"
+_TEAM_INSERT: Final = "INSERT INTO team_checkpoints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
 class SqlTeamTables:
@@ -61,10 +61,10 @@ class SqlTeamTables:
         self._flush = flush
 
     def checkpoint(self, namespace: str, name: str) -> TeamCheckpointRecord | None:
-        row = self._sql.row(f"{TEAM_SELECT} WHERE namespace = ? AND name = ?", (namespace, name))
+        row = self._sql.row(f"{_TEAM_SELECT} WHERE namespace = ? AND name = ?", (namespace, name))
         if row is None:
             return None
-        record = team_checkpoint_of(self._sql, row)
+        record = _team_checkpoint_of(self._sql, row)
         if (record.namespace, record.name) != (namespace, name):
             raise DatabaseDamagedError(self._sql.path, "a lookup of a team checkpoint returned another one")
         return record
@@ -80,8 +80,8 @@ class SqlTeamTables:
         return found
 
     def add(self, record: TeamCheckpointRecord) -> None:
-        self._sql.execute(TEAM_INSERT, team_row(record))
-        self._sql.execute_many(CUT_INSERT, cut_rows(record))
+        self._sql.execute(_TEAM_INSERT, _team_row(record))
+        self._sql.execute_many(_CUT_INSERT, _cut_rows(record))
 
     def delete(self, record: TeamCheckpointRecord) -> None:
         self._flush()
@@ -102,12 +102,12 @@ class SqlTeamTables:
     def checkpoints(self, namespace: str, after_position: int, limit: int) -> Page[TeamCheckpointRecord]:
         """Return the team checkpoints of a namespace after a global position, oldest first."""
         rows = self._sql.each(
-            f"{TEAM_SELECT} WHERE namespace = ? AND position > ? ORDER BY position LIMIT ?",
+            f"{_TEAM_SELECT} WHERE namespace = ? AND position > ? ORDER BY position LIMIT ?",
             (namespace, min(after_position, MAX_INTEGER), limit + 1),
         )
         with closing(rows):
-            records = (team_checkpoint_of(self._sql, row) for row in rows)
-            page = take_page(records, limit, limits.PAGE_BYTES, team_checkpoint_bytes)
+            records = (_team_checkpoint_of(self._sql, row) for row in rows)
+            page = take_page(records, limit, limits.PAGE_BYTES, _team_checkpoint_bytes)
         before = after_position
         for record in page.items:
             if record.namespace != namespace or record.position <= before:
@@ -118,9 +118,9 @@ class SqlTeamTables:
 
 def check_teams(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a team checkpoint is damaged, or its event or an index entry is missing."""
-    with closing(sql.each(TEAM_SELECT)) as rows:
+    with closing(sql.each(_TEAM_SELECT)) as rows:
         for row in rows:
-            for cut in cut_rows(team_checkpoint_of(sql, row)):
+            for cut in _cut_rows(_team_checkpoint_of(sql, row)):
                 if sql.row(_CUT_POINT, cut) is None:
                     raise DatabaseDamagedError(sql.path, "a team checkpoint is missing in the index of one of its logs")
     for what, query in _UNPAIRED.items():
@@ -128,7 +128,7 @@ def check_teams(sql: SqliteConnection) -> None:
             raise DatabaseDamagedError(sql.path, f"{what} has no matching row in another table")
 
 
-def team_checkpoint_of(sql: SqliteConnection, row: Row) -> TeamCheckpointRecord:
+def _team_checkpoint_of(sql: SqliteConnection, row: Row) -> TeamCheckpointRecord:
     """Return a team checkpoint. Raises DatabaseDamagedError if the row does not match its checksum."""
     *columns, bound, stored = row
     check_sum(sql.path, "a team's checkpoint", stored, *columns, bound)
@@ -150,7 +150,7 @@ def team_checkpoint_of(sql: SqliteConnection, row: Row) -> TeamCheckpointRecord:
     )
 
 
-def team_row(record: TeamCheckpointRecord) -> tuple[Value, ...]:
+def _team_row(record: TeamCheckpointRecord) -> tuple[Value, ...]:
     row = (
         record.position,
         record.namespace,
@@ -167,7 +167,7 @@ def team_row(record: TeamCheckpointRecord) -> tuple[Value, ...]:
     return (*row, row_sum(*row))
 
 
-def cut_rows(record: TeamCheckpointRecord) -> list[tuple[Value, ...]]:
+def _cut_rows(record: TeamCheckpointRecord) -> list[tuple[Value, ...]]:
     """Return the rows of `cut_points` for a team checkpoint, one for each log."""
     rows = [
         (record.namespace, member.agent, member.branch, member.seq, record.position, member.hash)
@@ -176,7 +176,7 @@ def cut_rows(record: TeamCheckpointRecord) -> list[tuple[Value, ...]]:
     return [(*row, row_sum(*row)) for row in rows]
 
 
-def team_checkpoint_bytes(record: TeamCheckpointRecord) -> int:
+def _team_checkpoint_bytes(record: TeamCheckpointRecord) -> int:
     """Return the approximate size of a team checkpoint, for the limit of a page."""
     cursors = sum(len(context.cursor) for context in record.contexts)
     return len(record.metadata) + _MEMBER_BYTES * len(record.members) + cursors
