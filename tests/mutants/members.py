@@ -56,7 +56,7 @@ GUARDS = (
     ),
     Guard(
         "member-log-end",
-        replaced(MemberLogs, "_why_less", _compare_folders_alone),
+        replaced(MemberLogs, "_describe_loss", _compare_folders_alone),
         _returning("bring_back_folder"),
         promises=_LOSSES,
     ),

@@ -89,10 +89,10 @@ def write_backup(info: BackupInfo, files: Mapping[str, Path], data_key: DataKey 
             yield bytes(-size_bytes % tarfile.BLOCKSIZE)
         sums[name] = total.hexdigest()
     if data_key is not None:
-        encrypted = encrypt(_listed(sums), data_key)
+        encrypted = encrypt(_checksum_lines(sums), data_key)
         sums[ENCRYPTED_SUMS_NAME] = hashlib.sha256(encrypted).hexdigest()
         yield _header(ENCRYPTED_SUMS_NAME, len(encrypted), mtime_s) + _pad_to_block(encrypted)
-    listed = _listed(sums)
+    listed = _checksum_lines(sums)
     yield _header(SUMS_NAME, len(listed), mtime_s) + _pad_to_block(listed) + bytes(2 * tarfile.BLOCKSIZE)
 
 
@@ -148,14 +148,14 @@ def unpack(path: Path, folder: Path | None, data_key: DataKey | None = None) -> 
         raise BackupDamagedError(path, "its end is missing")
     if info is None or STATE_NAME not in found:
         raise BackupDamagedError(path, f"{STATE_NAME} is missing")
-    if listed != _listed(found):
+    if listed != _checksum_lines(found):
         raise BackupDamagedError(path, "its files do not match the checksums in it")
     if data_key is not None:
         _check_encrypted_sums(path, encrypted, found, data_key)
     return info
 
 
-def _listed(sums: Mapping[str, str]) -> bytes:
+def _checksum_lines(sums: Mapping[str, str]) -> bytes:
     return "".join(f"{digest}  {name}\n" for name, digest in sums.items()).encode()
 
 
@@ -164,7 +164,7 @@ def _check_encrypted_sums(path: Path, encrypted: bytes, found: Mapping[str, str]
         listed = decrypt(io.BytesIO(encrypted), lambda _: data_key, ENCRYPTED_SUMS_NAME).read()
     except EncryptedFileDamagedError as error:
         raise BackupDamagedError(path, str(error)) from error
-    if listed != _listed({name: digest for name, digest in found.items() if name != ENCRYPTED_SUMS_NAME}):
+    if listed != _checksum_lines({name: digest for name, digest in found.items() if name != ENCRYPTED_SUMS_NAME}):
         raise BackupDamagedError(path, "its files were changed after the node had sent them")
 
 

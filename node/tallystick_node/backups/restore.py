@@ -274,7 +274,7 @@ def _prepare(
         old = decode_members(database.members) if database.members is not None else Members.of(())
         if restore_id.group == old.group:
             raise WrongDataFolderError(f"the cluster of {source} has the group {old.group}: omit --restore-id")
-        stored = _numbered(members, old, restore_id).encode()
+        stored = _new_members(members, old, restore_id).encode()
         rules = database.reads.access.current()
         document, access = restored_document(rules.document, kept)
         changes = [] if document == rules.document else [SetAccess(rules.time_unix_ms, document, rules.position, ACTOR)]
@@ -288,7 +288,7 @@ def _prepare(
             )
         index, term = database.applied_index + 1, max(database.applied_term, 1)
         writers = AllocateWriters(0, NAMESPACE, writers_between(restore_id.group), ACTOR)
-        ((applied, *_),) = database.apply([(index, term, [writers, *_unseals(database), *changes], stored)])
+        ((applied, *_),) = database.apply([(index, term, [writers, *_unseal_commands(database), *changes], stored)])
         if not isinstance(applied.outcome, WriterIdsResult):
             raise StorageError(f"{source} was restored too many times: {applied.outcome}")
         database.checkpoint()
@@ -302,7 +302,7 @@ def _raise_epochs(path: Path, time_unix_ms: int) -> None:
         save_epoch_floor(sql, max(min(time_unix_ms, _LAST_UNIX_MS) * 1000, highest_epoch(sql) + _EPOCHS_BEYOND))
 
 
-def _numbered(members: Members, old: Members, restore_id: RestoreId) -> Members:
+def _new_members(members: Members, old: Members, restore_id: RestoreId) -> Members:
     """Return the members of the new cluster. Its version keeps out older nodes, which would give out lower epochs."""
     if not restore_id.time_unix_ms:
         return members.numbered(old.version, restore_id.group, old.effects_id)
@@ -311,7 +311,7 @@ def _numbered(members: Members, old: Members, restore_id: RestoreId) -> Members:
     return members.numbered(version, restore_id.group, old.effects_id or drawn[:EFFECTS_ID_BYTES])
 
 
-def _unseals(database: Database) -> Iterator[StartEpoch]:
+def _unseal_commands(database: Database) -> Iterator[StartEpoch]:
     """Yield commands that make each read-only document writable: no node of the new cluster is compacting it."""
     after_guid = b""
     while True:

@@ -52,7 +52,7 @@ def check_names(environment: Mapping[str, str], of_keys: Collection[str] = ()) -
         ConfigError: names the variable and the intended one.
     """
     for name in _unknown(environment):
-        setting = _almost(name[len(ENVIRONMENT_PREFIX) :])
+        setting = _most_similar(name[len(ENVIRONMENT_PREFIX) :])
         if setting is not None and name not in of_keys:
             raise ConfigError(name, f"is not a setting; did you mean {setting}? Rename the variable, or remove it")
 
@@ -75,7 +75,7 @@ def _is_ours(name: str) -> bool:
     return name.upper().startswith(ENVIRONMENT_PREFIX)
 
 
-def _almost(rest: str) -> str | None:
+def _most_similar(rest: str) -> str | None:
     """Return the variable whose name is most similar to `rest`, a name without the prefix, or None."""
     word = rest.upper().replace("-", "_")
     names: dict[str, str] = {}

@@ -8,7 +8,7 @@ import grpc
 
 from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest
 from tallystick_node.host.interface import Host
-from tallystick_node.peers.admission import Admission
+from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.grpc_setup import JOIN_METHOD, PEER_SERVICE, PeerCredentials, open_channel
 from tallystick_node.peers.identity import LocalNode, PeerIdentity, to_metadata
 from tallystick_node.peers.limits import JOIN_CALL_S
@@ -16,7 +16,9 @@ from tallystick_node.peers.refusals import PeerRefusedError, describe
 
 
 def serve_join(
-    server: grpc.aio.Server, admission: Admission, answer: Callable[[PeerIdentity, JoinRequest], Awaitable[JoinReply]]
+    server: grpc.aio.Server,
+    admission: PeerAdmission,
+    answer: Callable[[PeerIdentity, JoinRequest], Awaitable[JoinReply]],
 ) -> None:
     """Register the method. Callers need not be members, but their cluster, version and certificate are checked."""
 

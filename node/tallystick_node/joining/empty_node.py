@@ -23,7 +23,7 @@ from tallystick.peer.v1.peer_pb2 import JoinReply, JoinRequest
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.host.interface import Host
 from tallystick_node.joining.calls import ask_to_join, serve_join
-from tallystick_node.peers.admission import Admission
+from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE, SERVER_OPTIONS, configured_credentials, listen
 from tallystick_node.peers.identity import LocalNode, PeerEncryption, PeerIdentity
 from tallystick_node.peers.limits import FORM_AFTER_S, JOIN_RETRY_S
@@ -67,7 +67,7 @@ class EmptyNode:
             encryption=encryption,
         )
         self._credentials = configured_credentials(config.tls)
-        self._admission = Admission(self._local, (), require_certificate=config.tls is not None)
+        self._admission = PeerAdmission(self._local, (), require_certificate=config.tls is not None)
         self._listed = {member.node_id: member.peer_endpoint for member in config.members}
         self._reported: dict[str, str] = {}
         self._caller_with_data = ""

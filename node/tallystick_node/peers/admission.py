@@ -27,7 +27,7 @@ AnswerT = TypeVar("AnswerT")
 _SAN_KEY = "x509_subject_alternative_name"
 
 
-class Admission:
+class PeerAdmission:
     """Checks callers by version, cluster, node id, membership, certificate and encryption.
 
     Attributes:

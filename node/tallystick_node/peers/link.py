@@ -156,7 +156,7 @@ class PeerLink:
                 self.counters.failed_dials += 1
                 return status
             self._tcp = await self._dialler.open(status)
-            return await self._hold(call, self._tcp)
+            return await self._send_until_broken(call, self._tcp)
         finally:
             call.cancel()
             if self._tcp is not None:
@@ -185,7 +185,9 @@ class PeerLink:
             self._on_status(status)
         return status
 
-    async def _hold(self, call: grpc.aio.StreamStreamCall[bytes, LinkStatus], tcp: OutgoingTCP | None) -> str:
+    async def _send_until_broken(
+        self, call: grpc.aio.StreamStreamCall[bytes, LinkStatus], tcp: OutgoingTCP | None
+    ) -> str:
         """Send messages until the stream, its TCP connection or the queue breaks. Return the reason."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()

@@ -21,8 +21,8 @@ from tallystick_node.peers.identity import LocalNode
 from tallystick_node.peers.link import PeerLink
 from tallystick_node.peers.servicer import PeerServicer
 
-STALLED_LOOKS: Final = 12
-"""Calls of `look_at_removals` after which the node of an uncommitted removal gets links again."""
+STALLED_CHECKS: Final = 12
+"""Calls of `check_removals` after which the node of an uncommitted removal gets links again."""
 
 
 class PeerLinks:
@@ -210,7 +210,7 @@ class PeerDirectory:
         self._has_leader = has_leader
         self._reported: dict[str, str] = {}
         self._not_yet_removed: dict[str, str] = {}
-        self._looks = 0
+        self._checks = 0
 
     @property
     def endpoints(self) -> dict[str, str]:
@@ -239,13 +239,13 @@ class PeerDirectory:
             self._reported = reported
             self._update_targets()
 
-    def look_at_removals(self, committed: Members) -> None:
+    def check_removals(self, committed: Members) -> None:
         """Connect to the nodes whose removal has long been uncommitted. Call it regularly."""
         pending = {
             each.node_id: each.peer_endpoint for each in committed.all if self._members.get(each.node_id) is None
         }
-        self._looks = self._looks + 1 if pending else 0
-        stalled = pending if self._looks >= STALLED_LOOKS else {}
+        self._checks = self._checks + 1 if pending else 0
+        stalled = pending if self._checks >= STALLED_CHECKS else {}
         if stalled != self._not_yet_removed:
             self._not_yet_removed = stalled
             self._update_targets()

@@ -100,7 +100,7 @@ class MemberLogs:
 
     def check(self, caller: PeerIdentity) -> PeerRefusedError | None:
         """Return the reason for refusing a node with its data folder, or None."""
-        refused, why, node_id = self.check_replaced(caller), self._why_less(caller), caller.node_id
+        refused, why, node_id = self.check_replaced(caller), self._describe_loss(caller), caller.node_id
         if refused is not None or not why or self._is_pair:
             return refused
         returned, before = (caller.data_id, caller.log_end), self._returned.get(node_id)
@@ -134,9 +134,9 @@ class MemberLogs:
 
     def is_less(self, caller: PeerIdentity) -> bool:
         """Return whether a node came back with less than it had acknowledged."""
-        return bool(self._why_less(caller))
+        return bool(self._describe_loss(caller))
 
-    def _why_less(self, caller: PeerIdentity) -> str:
+    def _describe_loss(self, caller: PeerIdentity) -> str:
         self._update_own_logs()
         known = self._logs.get(caller.node_id)
         if known is None or not caller.data_id:  # nodes of peer version 1.0 send no data id

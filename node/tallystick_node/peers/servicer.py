@@ -21,7 +21,7 @@ from tallystick.log.v1 import log_pb2
 from tallystick.peer.v1.peer_pb2 import LinkStatus
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.consensus.members import FIRST_VERSION
-from tallystick_node.peers.admission import Admission
+from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import IncomingCounters, Refusal
 from tallystick_node.peers.grpc_setup import LINK_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import LocalNode, PeerIdentity
@@ -73,7 +73,9 @@ class PeerServicer:
         self._members = members
         self._decided_members = decided_members
         self.frames_port: Final = frames_port
-        self.admission: Final = Admission(local, member_ids, require_certificate=require_certificate, version=version)
+        self.admission: Final = PeerAdmission(
+            local, member_ids, require_certificate=require_certificate, version=version
+        )
         self.processes: Final = Incarnations(logs or MemberLogs(local.node_id, local.data_id))
         self._streams: Streams[Stream] = Streams(self.admission, self.processes)
         self.counters = IncomingCounters()

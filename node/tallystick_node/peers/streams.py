@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 import grpc
 
 from tallystick_node.consensus.members import Members
-from tallystick_node.peers.admission import Admission
+from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import PeerIdentity
 from tallystick_node.peers.member_logs import MemberLogs
@@ -80,7 +80,7 @@ StreamT = TypeVar("StreamT", bound=Stream)
 class Streams(Generic[StreamT]):
     """Open streams by node id."""
 
-    def __init__(self, admission: Admission, processes: Incarnations) -> None:
+    def __init__(self, admission: PeerAdmission, processes: Incarnations) -> None:
         self._admission = admission
         self._processes = processes
         self._streams: dict[str, StreamT] = {}

@@ -85,7 +85,7 @@ class IncomingTCP:
     def take_grpc(self, frame: bytes) -> PeerRefusedError | None:
         """Handle a frame from the gRPC stream, or return the reason why it is refused."""
         self._is_grpc_used = True
-        return _both_ways(self._stream) if self._is_used else self._take(frame)
+        return _two_transports_error(self._stream) if self._is_used else self._take(frame)
 
     def pause_reading(self) -> None:
         """Stop reading from the TCP connection."""
@@ -115,7 +115,7 @@ class IncomingTCP:
         if self._stream.ended.done():
             return
         self._is_used = True
-        refused = _both_ways(self._stream) if self._is_grpc_used else self._take(frame)
+        refused = _two_transports_error(self._stream) if self._is_grpc_used else self._take(frame)
         if refused is not None:
             self._stream.end(refused)
 
@@ -125,7 +125,7 @@ class IncomingTCP:
             self._stream.ended.set_result(None)
 
 
-def _both_ways(stream: Stream) -> PeerRefusedError:
+def _two_transports_error(stream: Stream) -> PeerRefusedError:
     return PeerRefusedError(Refusal.BAD_FRAME, f"Node {stream.caller.node_id} sent frames both over TCP and over gRPC.")
 
 

@@ -93,7 +93,7 @@ class DataFolder:
     identity: Identity
     journal: Journal
     database: Database
-    is_begun_again: bool = False
+    was_replaced: bool = False
     """The node was replaced since it was set up, so it starts like one that joins."""
     data_keys: DataKeys | None = None
     """None if the folder is plain."""
@@ -128,8 +128,8 @@ def open_data(config: NodeConfig, host: Host, encryption: Encryption = PLAIN) ->
         with _open_parts(config, host, encryption.data_keys) as (journal, database):
             if encryption.data_keys is not None and config.tls is None and len(_members(database).all) > 1:
                 raise tls_needed()  # the members were added after the settings were written
-            is_begun_again = bool(replaced_data_id(host.files, folder))
-            yield DataFolder(identity, journal, database, is_begun_again, encryption.data_keys, encryption.state)
+            was_replaced = bool(replaced_data_id(host.files, folder))
+            yield DataFolder(identity, journal, database, was_replaced, encryption.data_keys, encryption.state)
 
 
 @contextlib.contextmanager
@@ -142,7 +142,7 @@ def _open_parts(config: NodeConfig, host: Host, data_keys: DataKeys | None) -> I
         )
         opened.callback(journal.close)
         _finish_install(folder, journal, has_peers=has_peers)
-        opened.push(_judging(folder, has_peers=has_peers))
+        opened.push(_diagnose_on_exit(folder, has_peers=has_peers))
         database = _open_database(folder, host, has_peers=has_peers)
         opened.callback(database.close)
         _check_match(folder, journal, database)
@@ -260,7 +260,7 @@ def _open_database(folder: Path, host: Host, *, has_peers: bool) -> Database:
         return host.open_database(folder / STATE_NAME)
 
 
-def _judging(folder: Path, *, has_peers: bool) -> Callable[[object, BaseException | None, object], None]:
+def _diagnose_on_exit(folder: Path, *, has_peers: bool) -> Callable[[object, BaseException | None, object], None]:
     """Return an exit callback for `open_data`, to run after the state is closed.
 
     It checks whether the file is damaged or the disk failed for a time, and raises that error.

@@ -102,7 +102,7 @@ class MemberData:
         keep_s = self._host.clock() + KEEP_EVERY_S
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
-            self._look_at_own(links)
+            self._check_own_data(links)
             if self._host.clock() >= keep_s:
                 keep_s = self._host.clock() + KEEP_EVERY_S
                 self._report(links)
@@ -138,7 +138,7 @@ class MemberData:
             for peer_id in sorted(links.connected):
                 links.send(peer_id, message)
 
-    def _look_at_own(self, links: PeerLinks) -> None:
+    def _check_own_data(self, links: PeerLinks) -> None:
         if links.refused_by(Refusal.REPLACED):
             mark_replaced(self._host.files, self._path.parent, self._local.data_id)
             self._fail(Replaced(f"node {self._local.node_id} was replaced, and starts again with an empty data folder"))

@@ -44,7 +44,7 @@ _GRACE_S: Final = 2.0
 _TRANSFER_S: Final = 2.0
 """Time for which a stopping leader waits until another node leads."""
 _CHECKPOINT_EVERY_S: Final = 2.0
-_LOOK_EVERY_S: Final = 0.5
+_CHECK_EVERY_S: Final = 0.5
 """Interval between checks of free disk space, clocks and leadership."""
 
 
@@ -63,7 +63,7 @@ class Node:
         self._stopping = asyncio.Event()
         self._fatal: asyncio.Future[NoReturn] = asyncio.get_running_loop().create_future()
         """Fails with an error that other parts than consensus report and that must stop the node."""
-        self._parts = NodeParts(config, host, tuning, data, self._fail, self._look_if_removed, founders)
+        self._parts = NodeParts(config, host, tuning, data, self._fail, self._stop_if_removed, founders)
         self.maintenance = self._parts.maintenance
         self._tls: NodeTLS | None = None
         if config.tls is not None and self._parts.credentials is not None:
@@ -131,8 +131,8 @@ class Node:
                     tasks.create_task(self._parts.lease_expiry.run(), name="leases"),
                     tasks.create_task(self._parts.payload_collection.run(), name="payloads"),
                     tasks.create_task(self._parts.retention_task.run(), name="retention"),
-                    tasks.create_task(self._checkpoints(), name="checkpoints"),
-                    tasks.create_task(self._look_around(), name="look around"),
+                    tasks.create_task(self._sync_state_regularly(), name="checkpoints"),
+                    tasks.create_task(self._check_regularly(), name="look around"),
                     tasks.create_task(self._parts.catch_up.run(), name="catch up"),
                     tasks.create_task(self._parts.member_data.run(self._parts.links), name="member data"),
                     tasks.create_task(self._until_fatal(), name="until fatal"),
@@ -187,7 +187,7 @@ class Node:
         index = error.index if isinstance(error, ReplicaDivergedError) else 0
         quarantine(self._config.data_folder, str(error), index)
 
-    def _look_if_removed(self, _peer_id: str) -> None:
+    def _stop_if_removed(self, _peer_id: str) -> None:
         """Stop the node once a majority of the other voters reports that it was removed.
 
         A node in term 0 has not joined yet and keeps waiting: the reports may be about a removed node of the same name.
@@ -256,7 +256,7 @@ class Node:
         self._parts.member_data.follow(members)
         self._parts.directory.update(members)
 
-    async def _checkpoints(self) -> None:
+    async def _sync_state_regularly(self) -> None:
         """Sync the state database regularly, on a thread. The journal keeps all entries that are not synced yet."""
         is_full, failure = False, ""
         while True:
@@ -286,7 +286,7 @@ class Node:
                     log.warning("disk has space again", extra={"event": "disk_has_room", "what": "checkpoint"})
                 is_full, failure = False, ""
 
-    async def _look_around(self) -> None:
+    async def _check_regularly(self) -> None:
         """Refuse writes before the disk is full, log alarms, and update the health check and the links."""
         while True:
             free_bytes = self._host.files.free_bytes(self._config.data_folder)
@@ -296,8 +296,8 @@ class Node:
             self._parts.certificates.log_new_alarms()
             self._parts.plain_members.look()
             self._parts.read_gate.look()
-            self._parts.directory.look_at_removals(self._parts.replica.decided_members)
-            await asyncio.sleep(_LOOK_EVERY_S)
+            self._parts.directory.check_removals(self._parts.replica.decided_members)
+            await asyncio.sleep(_CHECK_EVERY_S)
 
 
 def tuning_of(config: NodeConfig) -> Tuning:
@@ -331,7 +331,7 @@ async def open_node(
         StorageError: the data folder belongs to another node, is in use, or is damaged. The message says what to do.
     """
     with open_data(config, host, encryption) as data:
-        config = replace(config, join=config.join or data.is_begun_again)
+        config = replace(config, join=config.join or data.was_replaced)
         start = Start(config.join)
         if config.auto_join and data.journal.hard_state.term == 0:  # it has never voted, or received an entry
             start = await EmptyNode(config, host, data.identity).wait(stopping or asyncio.Event())

@@ -83,7 +83,7 @@ async def serve(
                     if config.peer_address is not None:  # clients of a store in a folder would start a second node
                         node.maintenance.allow_compaction(node.stop, compacted)
                     on_open(node)
-                    _spare_the_collector()
+                    _freeze_existing_objects()
                     runs_again = await _run(node)
                     signals.node = None
                 if node.maintenance.compaction_id and not signals.came.is_set():
@@ -157,7 +157,7 @@ async def _run(node: Node) -> bool:
     return False
 
 
-def _spare_the_collector() -> None:
+def _freeze_existing_objects() -> None:
     """Exclude existing objects (modules, settings, database tables) from garbage collection."""
     gc.unfreeze()  # objects of a node that was replaced
     gc.collect()

@@ -174,12 +174,12 @@ class SimChannel:
         self._set_state(State.TRANSIENT_FAILURE)
         pause_s = self._backoff_s * self._network.rng.uniform(0.8, 1.2)
         self._backoff_s = min(self._backoff_s * _BACKOFF_GROWTH, self._backoff_to_s)
-        self._loop.call_later(pause_s, self._rested, context=self._context)
+        self._loop.call_later(pause_s, self._end_backoff, context=self._context)
         waiting, self._waiting = self._waiting, {}
         for call in waiting:
             call.ended(grpc.StatusCode.UNAVAILABLE, f"cannot connect to {self._address}", ())
 
-    def _rested(self) -> None:
+    def _end_backoff(self) -> None:
         if self._state is State.TRANSIENT_FAILURE:
             self._set_state(State.IDLE)
 

@@ -268,7 +268,7 @@ class SimCluster(Clients):
         node_ids = node_ids or tuple(name for name, node in self.nodes.items() if not node.is_up)
         if not node_ids:
             return
-        for node in self._concerned("start", node_ids):
+        for node in self._record_node_fault("start", node_ids):
             node.start()
 
         async def all_answer() -> bool:
@@ -278,7 +278,7 @@ class SimCluster(Clients):
 
     async def stop(self, node_id: str) -> None:
         """Shut down a node, even if it is paused, and wait until it has ended."""
-        (node,) = self._concerned("stop", [node_id])
+        (node,) = self._record_node_fault("stop", [node_id])
         node.resume()
         node.stop()
 

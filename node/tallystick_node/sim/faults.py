@@ -30,19 +30,19 @@ class Faults(LinkFaults):
 
     def kill(self, *node_ids: str) -> Done:
         """Kill nodes at the same time, as by SIGKILL. Their disks keep everything that was written."""
-        for node in self._concerned("kill", node_ids):
+        for node in self._record_node_fault("kill", node_ids):
             node.kill()
         return DONE
 
     def power_cut(self, *node_ids: str) -> Done:
         """Cut the power of nodes at the same time. Unsynced data is lost, and peers are not notified."""
-        for node in self._concerned("power cut", node_ids):
+        for node in self._record_node_fault("power cut", node_ids):
             node.kill(power=True)
         return DONE
 
     def pause(self, *node_ids: str) -> Done:
         """Pause nodes: their connections stay open, but they do not answer."""
-        for node in self._concerned("pause", node_ids):
+        for node in self._record_node_fault("pause", node_ids):
             node.pause()
         return DONE
 
@@ -52,7 +52,7 @@ class Faults(LinkFaults):
         Args:
             clock_stood: their monotonic clocks stopped during the pause, as on a suspended machine.
         """
-        for node in self._concerned("resume", node_ids):
+        for node in self._record_node_fault("resume", node_ids):
             node.resume(clock_stood=clock_stood)
         return DONE
 
@@ -181,23 +181,23 @@ class Faults(LinkFaults):
             ValueError: the node is running. This also applies to the methods below.
         """
         (node,) = self._known([node_id])
-        is_done = self._decay(node_id, "rot", lambda folder: bool(_rot_documents(folder, node.machine.rng)))
+        is_done = self._damage_documents(node_id, "rot", lambda folder: bool(_rot_documents(folder, node.machine.rng)))
         node.machine.are_documents_rotten = node.machine.are_documents_rotten or is_done
         return is_done
 
     def keep_documents(self, node_id: str) -> bool:
         """Copy the documents of a stopped node; return whether there were any."""
-        return self._decay(node_id, "keep", _keep_documents)
+        return self._damage_documents(node_id, "keep", _keep_documents)
 
     def bring_back_documents(self, node_id: str) -> bool:
         """Restore the documents from the copy; return whether there was one."""
-        return self._decay(node_id, "bring back", _bring_back_documents)
+        return self._damage_documents(node_id, "bring back", _bring_back_documents)
 
     def lose_documents(self, node_id: str) -> bool:
         """Remove the documents of a stopped node; return whether there were any."""
-        return self._decay(node_id, "lose", _lose_documents)
+        return self._damage_documents(node_id, "lose", _lose_documents)
 
-    def _decay(self, node_id: str, what: str, happen: Callable[[Path], bool]) -> bool:
+    def _damage_documents(self, node_id: str, what: str, happen: Callable[[Path], bool]) -> bool:
         (node,) = self._known([node_id])
         if node.is_up:
             raise ValueError(f"node {node_id} runs: its documents are in use")
@@ -217,7 +217,7 @@ class Faults(LinkFaults):
         node.machine.wall_offset_s = offset_s
         return DONE
 
-    def _concerned(self, fault: str, node_ids: Collection[str]) -> Sequence[SimNode]:
+    def _record_node_fault(self, fault: str, node_ids: Collection[str]) -> Sequence[SimNode]:
         """Return the nodes of a fault, and add it to the timeline. The nodes add it to the trace."""
         nodes = self._known(node_ids)
         if nodes:

@@ -45,7 +45,7 @@ from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.sim.channel import SimChannel
 from tallystick_node.sim.clients import SimEnvironment
 from tallystick_node.sim.host import QUICK_SYNC_S, SimHost, SimMachine
-from tallystick_node.sim.loop import Due, SimLoop, State
+from tallystick_node.sim.loop import ScheduledCall, SimLoop, State
 from tallystick_node.sim.network import Network
 from tallystick_node.sim.node import SimNode
 from tallystick_node.sim.time_limit import TimeLimit, frames_of, is_in_simulation
@@ -166,7 +166,7 @@ class IdleSkipper:
         self, seconds: float, running: Mapping[str, IdleNode], timers: _SortedTimers, *, is_awaited: bool
     ) -> None:
         ends_s = self._loop.now_s + seconds
-        moved: dict[Due, float] = {timer: timer.when_s + seconds for timer in timers.repeating}
+        moved: dict[ScheduledCall, float] = {timer: timer.when_s + seconds for timer in timers.repeating}
         for timer, task in timers.periodic.items():
             if timer.when_s < ends_s:
                 moved[timer] = timer.when_s + math.ceil((ends_s - timer.when_s) / task.every_s) * task.every_s
@@ -314,8 +314,8 @@ _CHECKS: Final = frozenset(
     for function in (
         Runner._sleep,
         Runner._fail_expired,
-        Node._checkpoints,
-        Node._look_around,
+        Node._sync_state_regularly,
+        Node._check_regularly,
         MemberData.run,
         LeaseExpiryTask.run,
         Feed._wait,
@@ -361,12 +361,12 @@ class _SortedTimers:
         others: must run on time too: messages, syncs, and checks for deadlines that may be obsolete.
     """
 
-    repeating: list[Due] = field(default_factory=list)
-    periodic: dict[Due, _Periodic] = field(default_factory=dict)
-    waking: list[Due] = field(default_factory=list)
-    renewals: list[Due] = field(default_factory=list)
-    futile: dict[Due, float] = field(default_factory=dict)
-    others: list[Due] = field(default_factory=list)
+    repeating: list[ScheduledCall] = field(default_factory=list)
+    periodic: dict[ScheduledCall, _Periodic] = field(default_factory=dict)
+    waking: list[ScheduledCall] = field(default_factory=list)
+    renewals: list[ScheduledCall] = field(default_factory=list)
+    futile: dict[ScheduledCall, float] = field(default_factory=dict)
+    others: list[ScheduledCall] = field(default_factory=list)
 
 
 def _sort_timers(
@@ -406,12 +406,12 @@ def _sort_timers(
     return found
 
 
-def _wakes_task(timer: Due) -> bool:
+def _wakes_task(timer: ScheduledCall) -> bool:
     """Return whether it is the timer of a sleep or a timeout."""
     return _is_timeout(timer) or (bool(timer.args) and isinstance(timer.args[0], asyncio.Future))
 
 
-def _task_woken_by(timer: Due, tasks: Mapping[object, asyncio.Task[Any]]) -> asyncio.Task[Any] | None:
+def _task_woken_by(timer: ScheduledCall, tasks: Mapping[object, asyncio.Task[Any]]) -> asyncio.Task[Any] | None:
     owner = getattr(timer.callback, "__self__", None)
     if isinstance(owner, asyncio.Timeout):
         return getattr(owner, "_task", None)
@@ -419,7 +419,7 @@ def _task_woken_by(timer: Due, tasks: Mapping[object, asyncio.Task[Any]]) -> asy
     return next((tasks.get(future) for future in futures if isinstance(future, asyncio.Future)), None)
 
 
-def _frame_of(timer: Due, task: asyncio.Task[Any]) -> FrameType | None:
+def _frame_of(timer: ScheduledCall, task: asyncio.Task[Any]) -> FrameType | None:
     """Return the innermost frame outside the simulation, or None for a timeout that another may have set."""
     frames = [frame for frame in frames_of(task) if not is_in_simulation(frame)]
     if not frames or (_is_timeout(timer) and frames[-1].f_code not in _RECONNECTS):
@@ -427,7 +427,7 @@ def _frame_of(timer: Due, task: asyncio.Task[Any]) -> FrameType | None:
     return frames[-1]
 
 
-def _is_timeout(timer: Due) -> bool:
+def _is_timeout(timer: ScheduledCall) -> bool:
     return isinstance(getattr(timer.callback, "__self__", None), asyncio.Timeout)
 
 
@@ -444,7 +444,7 @@ def _is_cut_off(calls: Calls, is_unreachable: Callable[[str, str], bool]) -> boo
     return True
 
 
-def _futile_renewals(loop: SimLoop, is_unreachable: Callable[[str, str], bool]) -> dict[Due, float]:
+def _futile_renewals(loop: SimLoop, is_unreachable: Callable[[str, str], bool]) -> dict[ScheduledCall, float]:
     """Return the timers at which such renewals wait, each with the time at which its renewal gives up.
 
     Their attempts fail alike until a fault ends or their time is over, and no node sees them. So they may be skipped.
@@ -467,7 +467,7 @@ def _futile_renewals(loop: SimLoop, is_unreachable: Callable[[str, str], bool]) 
 
 def _settled_contact_checks(
     loop: SimLoop, nodes: Mapping[str, IdleNode], is_unreachable: Callable[[str, str], bool]
-) -> set[Due]:
+) -> set[ScheduledCall]:
     """Return the timers of the checks after which the stream would stay at its node."""
 
     def is_settled(contacts: LeaderContacts, endpoint: Endpoint) -> bool:

@@ -80,7 +80,9 @@ class Process:
     def __init__(self, name: str) -> None:
         self.name = name
         self.state = State.RUNS
-        self.held: list[Due] = []  # kept after the process has ended: dropping them would run its `finally` blocks
+        self.held: list[
+            ScheduledCall
+        ] = []  # kept after the process has ended: dropping them would run its `finally` blocks
 
     def context(self) -> contextvars.Context:
         """Return a context whose callbacks belong to this process."""
@@ -98,7 +100,7 @@ def current_process() -> Process | None:
     return _PROCESS.get()
 
 
-class Due:
+class ScheduledCall:
     """Scheduled callback: a minimal replacement for asyncio's `Handle` and `TimerHandle`, because there are many.
 
     Attributes:
@@ -188,8 +190,8 @@ class SimLoop(LoopWithoutIO):
         self._now_s = START_S
         self._numbers = itertools.count(1)
         self._timer_numbers = itertools.count()
-        self._due: deque[Due] = deque()
-        self._timers: list[tuple[float, int, Due]] = []
+        self._due: deque[ScheduledCall] = deque()
+        self._timers: list[tuple[float, int, ScheduledCall]] = []
         """Heap ordered by time, then by creation."""
         self._cancelled_timers = 0
         self.thread_s: Callable[[], float] = lambda: 0.001
@@ -229,7 +231,7 @@ class SimLoop(LoopWithoutIO):
     def call_soon(
         self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
-        due = Due(self, callback, args, contextvars.copy_context() if context is None else context)
+        due = ScheduledCall(self, callback, args, contextvars.copy_context() if context is None else context)
         self._due.append(due)
         return cast("asyncio.Handle", due)
 
@@ -255,7 +257,7 @@ class SimLoop(LoopWithoutIO):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        due = Due(self, callback, args, contextvars.copy_context() if context is None else context, when)
+        due = ScheduledCall(self, callback, args, contextvars.copy_context() if context is None else context, when)
         heapq.heappush(self._timers, (when, next(self._timer_numbers), due))
         return cast("asyncio.TimerHandle", due)
 
@@ -293,7 +295,7 @@ class SimLoop(LoopWithoutIO):
             raise RealIOError.of(f"{action} {host}:{port}" if host else f"{action} a socket")
         return self.tcp
 
-    def timers(self) -> list[Due]:
+    def timers(self) -> list[ScheduledCall]:
         """Return the timers that are not cancelled, in no particular order."""
         return [due for _, _, due in self._timers if not due.is_cancelled]
 
@@ -302,7 +304,7 @@ class SimLoop(LoopWithoutIO):
         tasks = (task for task in asyncio.all_tasks(self) if not isinstance(task, _Task) or task.process is None)
         return sorted(tasks, key=hash)
 
-    def skip(self, seconds: float, moved: Mapping[Due, float]) -> None:
+    def skip(self, seconds: float, moved: Mapping[ScheduledCall, float]) -> None:
         """Advance the time without running anything, and give some timers new times."""
         self._now_s += seconds
         for due, when_s in moved.items():

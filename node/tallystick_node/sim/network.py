@@ -235,7 +235,7 @@ _NOBODY: Final = contextvars.Context()
 """Context of the network itself, which belongs to no process."""
 
 
-class _Way:
+class _Direction:
     """One direction of a connection: a queue, and one event for each frame, which delivers the first in the queue."""
 
     def __init__(self, source: str, target: str) -> None:
@@ -263,7 +263,7 @@ class Connection:
         """Name in the certificate that the client would have, since there is no TLS here."""
         self.outlives_node = False
         """Whether a client at the place of a node opened it: that end stays when the node's process ends."""
-        self._ways = (_Way(other, one), _Way(one, other))  # by receiving side
+        self._ways = (_Direction(other, one), _Direction(one, other))  # by receiving side
 
     def set_end(self, side: int, end: End, context: contextvars.Context) -> None:
         """Set the object that receives the data of a side."""
@@ -325,13 +325,13 @@ class Connection:
             other.queue.clear()
             other.unacknowledged = 0
 
-    def _launch(self, way: _Way, again_s: float) -> None:
+    def _launch(self, way: _Direction, again_s: float) -> None:
         network = self._network
         at_s = max(network.loop.now_s + again_s + network.travel_s(way.source, way.target), way.free_at_s)
         way.free_at_s = at_s + _APART_S
         network.loop.call_at(at_s, self._arrive, way, context=_NOBODY)
 
-    def _arrive(self, way: _Way) -> None:
+    def _arrive(self, way: _Direction) -> None:
         if self.is_broken or not way.queue:
             return
         if self._network.is_cut(way.source, way.target):
@@ -348,6 +348,6 @@ class Connection:
         elif way.context is _NOBODY:
             way.early.append(frame)  # else its end was closed
 
-    def _deliver(self, way: _Way, frame: Frame) -> None:
+    def _deliver(self, way: _Direction, frame: Frame) -> None:
         if not self.is_broken and way.end is not None:
             way.end.arrived(frame)

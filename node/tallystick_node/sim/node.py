@@ -124,7 +124,7 @@ class SimNode:
         self._process = self._loop.begin_process(self.name)
         self._host = SimHost(self.machine, random.Random(self.machine.rng.random()))
         self._life = self._loop.create_task(
-            self._live(self._host), name=f"node {self.name}", context=self._process.context()
+            self._run_process(self._host), name=f"node {self.name}", context=self._process.context()
         )
 
     def may_fail(self, error: BaseException) -> bool:
@@ -185,7 +185,7 @@ class SimNode:
         self.machine.is_state_rotten = True
         return place
 
-    async def _live(self, host: SimHost) -> None:
+    async def _run_process(self, host: SimHost) -> None:
         process = self._process
         try:
             async with open_node(self.config, host, self.tuning) as node:
@@ -195,7 +195,7 @@ class SimNode:
                 finally:
                     self._note_log_end()
         except Exception as error:  # noqa: BLE001 - the process ends with it, and whoever looks is told
-            self.failure = _first(error)
+            self.failure = _first_error(error)
             self._trace.add(f"failed {self.name} {type(self.failure).__name__}")
         if process is not None and process is self._process:
             self._trace.add(f"ended {self.name}")
@@ -220,7 +220,7 @@ class SimNode:
         self._process = self._host = self._node = self._life = None
 
 
-def _first(error: BaseException) -> BaseException:
+def _first_error(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

@@ -124,7 +124,7 @@ class SimTransport(asyncio.Transport):
         if not self._is_paused and self.get_write_buffer_size() > _FULL_BYTES:
             self._is_paused = True
             self._protocol.pause_writing()
-            self._network.loop.call_later(_LOOK_S, self._look_if_free)
+            self._network.loop.call_later(_LOOK_S, self._resume_if_drained)
 
     def get_write_buffer_size(self) -> int:
         """Return the size of data in transit, since that counts as buffered here."""
@@ -163,11 +163,11 @@ class SimTransport(asyncio.Transport):
             self._is_closing = True
             self._network.loop.call_soon(self._protocol.connection_lost, error)
 
-    def _look_if_free(self) -> None:
+    def _resume_if_drained(self) -> None:
         if self._is_closing:
             return
         if self.get_write_buffer_size() > _FULL_BYTES:
-            self._network.loop.call_later(_LOOK_S, self._look_if_free)
+            self._network.loop.call_later(_LOOK_S, self._resume_if_drained)
             return
         self._is_paused = False
         self._protocol.resume_writing()

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any, Final, TypeVar, cast
 
-from tallystick_node.sim.loop import Deadlock, Due, SimLoop
+from tallystick_node.sim.loop import Deadlock, ScheduledCall, SimLoop
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class TimeLimit:
     def __init__(self, loop: SimLoop) -> None:
         self._loop = loop
         self._waiting = ""
-        self.timer: Due | None = None
+        self.timer: ScheduledCall | None = None
         self.is_default = True
 
     def run(self, scenario: Callable[[], Awaitable[T]], within_s: float) -> T:
@@ -58,7 +58,7 @@ class TimeLimit:
             async with asyncio.timeout(within_s) as timeout:
                 ends_s = cast("float", timeout.when())
                 timeout.reschedule(None)  # the tasks must be described before they are cancelled
-                self.timer = cast("Due", self._loop.call_at(ends_s, self._expire, timeout))
+                self.timer = cast("ScheduledCall", self._loop.call_at(ends_s, self._expire, timeout))
                 return await scenario()
         except TimeoutError as error:
             if not self._waiting:

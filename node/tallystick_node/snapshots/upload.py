@@ -20,7 +20,7 @@ import grpc
 
 from tallystick._util.extras import install_advice
 from tallystick.peer.v1.peer_pb2 import SnapshotRequest
-from tallystick_node.peers.admission import Admission
+from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import Refusal, SnapshotCounters
 from tallystick_node.peers.grpc_setup import FETCH_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import PeerIdentity
@@ -65,7 +65,7 @@ class SnapshotServer:
 
     def __init__(
         self,
-        admission: Admission,
+        admission: PeerAdmission,
         source: SnapshotCopies,
         *,
         copy_s: float = SNAPSHOT_COPY_S,

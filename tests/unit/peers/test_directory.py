@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tallystick_node.consensus.members import Member, Members
-from tallystick_node.peers.links import STALLED_LOOKS, PeerDirectory
+from tallystick_node.peers.links import STALLED_CHECKS, PeerDirectory
 
 
 class Told:
@@ -74,9 +74,9 @@ def test_the_same_members_once_more_keep_the_strangers() -> None:
 def test_a_node_whose_removal_stays_uncommitted_is_linked_again_until_it_is_committed() -> None:
     directory, told = make(members("a", "b"), has_leader=True)
     directory.update(members("b"))
-    for _ in range(STALLED_LOOKS):
+    for _ in range(STALLED_CHECKS):
         assert told.heard == {"b"}
-        directory.look_at_removals(members("a", "b"))
+        directory.check_removals(members("a", "b"))
     assert told.heard == set(told.linked) == {"a", "b"}
-    directory.look_at_removals(members("b"))
+    directory.check_removals(members("b"))
     assert told.heard == set(told.linked) == {"b"}

@@ -10,7 +10,7 @@ import pytest
 
 from tallystick_node.consensus.members import Member, Members
 from tallystick_node.host.interface import Options
-from tallystick_node.peers.admission import Admission
+from tallystick_node.peers.admission import PeerAdmission
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import LocalNode, PeerIdentity, from_metadata, to_metadata
 from tallystick_node.peers.limits import REMOVED_KEPT
@@ -240,7 +240,7 @@ def test_how_many_removed_nodes_are_remembered() -> None:
         assert isinstance(refused, PeerRefusedError)
         return refused.refusal
 
-    admission = Admission(local("b"), ("b",), require_certificate=False)
+    admission = PeerAdmission(local("b"), ("b",), require_certificate=False)
     for number in range(REMOVED_KEPT + 1):
         admission.update(("b", f"n{number}"))
     admission.update(("b",))

@@ -183,8 +183,8 @@ class AuditLog:
     def _run(self) -> None:
         try:
             while not self._stopping.wait(limits.RETRY_EVERY_S if self._failure else limits.WRITE_EVERY_S):
-                self._try_turn(is_last=False)
-            self._try_turn(is_last=True)
+                self._try_write_queued(is_last=False)
+            self._try_write_queued(is_last=True)
         except Exception:
             log.exception("the thread of the audit log failed", extra={"event": "audit_bug"})
         finally:
@@ -193,9 +193,9 @@ class AuditLog:
         self._log_head()
         self._log_unwritten()
 
-    def _try_turn(self, *, is_last: bool) -> None:
+    def _try_write_queued(self, *, is_last: bool) -> None:
         try:
-            self._turn(is_last=is_last)
+            self._write_queued(is_last=is_last)
         except (OSError, StorageError) as error:
             self._fail(error)
         else:
@@ -204,7 +204,7 @@ class AuditLog:
             self._failure = ""
         self._stalled_at_s = math.inf
 
-    def _turn(self, *, is_last: bool) -> None:
+    def _write_queued(self, *, is_last: bool) -> None:
         """Write the lines that are queued now. A sync that failed stays due."""
         self._expect_progress()
         self._writer.open()

@@ -176,7 +176,7 @@ class ChainWriter:
         log.warning("the audit log continues in a new file", extra=extra)
 
 
-class Resumed(NamedTuple):
+class _ChainEnd(NamedTuple):
     """The place at which a node continues.
 
     Attributes:
@@ -198,7 +198,7 @@ def is_torn(rest: bytes) -> bool:
     return b'{"n":'.startswith(written[:5]) and (ending is None or ending.end() == len(written))
 
 
-def resume(folder: Path, saved: Position, *, cluster_id: str, node_id: str) -> Resumed:
+def resume(folder: Path, saved: Position, *, cluster_id: str, node_id: str) -> _ChainEnd:
     """Return the end of the chain in a locked folder.
 
     - The chain continues from the newest file, or from the saved position if that is further: lines that were removed
@@ -214,22 +214,22 @@ def resume(folder: Path, saved: Position, *, cluster_id: str, node_id: str) -> R
     files = numbered_files(folder)
     torn_bytes = _remove_unfinished(files, saved)
     if not files:
-        return Resumed(saved, None, torn_bytes, "all files were moved or deleted" if saved.file else "")
+        return _ChainEnd(saved, None, torn_bytes, "all files were moved or deleted" if saved.file else "")
     number, path = files.popitem()
     header = _own_header(path, node_id)
     head, rest = _end(path)
     deleted = max(saved.deleted, header.deleted if header else 0)
     if head is None or head.n < saved.head.n or (head.n == saved.head.n and head != saved.head):
         position = Position(saved.head, max(number, saved.file), deleted)
-        return Resumed(position, None, torn_bytes, f"{path.name} does not end with the last line that was written")
+        return _ChainEnd(position, None, torn_bytes, f"{path.name} does not end with the last line that was written")
     position = Position(head, number, deleted)
     if header is None or rest is None:
-        return Resumed(position, None, torn_bytes, f"{path.name} is damaged")
+        return _ChainEnd(position, None, torn_bytes, f"{path.name} is damaged")
     _mend(path, rest)
     torn_bytes += len(rest) if head_of(rest.rstrip(b"\0")) is None else 0
     if header.cluster != cluster_id:  # as after a restore
-        return Resumed(position, None, torn_bytes, f"the files so far are of cluster {header.cluster}")
-    return Resumed(position, path, torn_bytes)
+        return _ChainEnd(position, None, torn_bytes, f"the files so far are of cluster {header.cluster}")
+    return _ChainEnd(position, path, torn_bytes)
 
 
 def _remove_unfinished(files: dict[int, Path], saved: Position) -> int:

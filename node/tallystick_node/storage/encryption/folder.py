@@ -1,4 +1,4 @@
-"""The keys of a data folder: find its keyring, check that it belongs to the files, and tell which key each file has.
+"""The keys of a data folder: find its keyring, check that it belongs to the files, and report which key each file has.
 
 Nothing here changes a file. A wrong key makes a database look damaged, so these checks come before any is opened.
 """

@@ -9,7 +9,6 @@
 - All entries of a segment come after its base.
 - A segment that starts with RESTART has format 2, all others format 1, because older versions must refuse RESTART.
   Encrypted ones have the formats 4 and 3. Their salt names the data key, and determines the segment's key.
-- A failed fdatasync is never retried: the kernel may have dropped the pages and marked them as clean.
 """
 
 from __future__ import annotations
@@ -238,6 +237,7 @@ class ActiveSegment:
         try:
             self._file.fdatasync()
         except OSError as error:
+            # A failed sync is never retried: the kernel may have dropped the pages and marked them as clean.
             raise JournalFailedError(f"syncing {info.path} failed: {error}") from error
         size_bytes = info.size_bytes + len(data)
         self._info = SegmentInfo(info.path, info.sequence, info.base_index, info.key, size_bytes, info.cipher)

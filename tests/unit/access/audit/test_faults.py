@@ -176,8 +176,8 @@ def test_a_node_that_finds_another_in_its_new_folder_refuses_calls(tmp_path):
 
 def wait_for_retries(audit):
     """Return once the thread has made two more attempts."""
-    attempts, turn = [], audit._turn
-    audit._turn = lambda **options: (attempts.append(1), turn(**options))
+    attempts, write = [], audit._write_queued
+    audit._write_queued = lambda **options: (attempts.append(1), write(**options))
     until_sync(lambda: len(attempts) > 2)
 
 
