@@ -67,7 +67,6 @@ from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.erasures import ErasureService
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
-from tallystick_node.services.payloads import PayloadService
 from tallystick_node.services.read_gate import ReadGate
 from tallystick_node.services.readiness import Readiness
 from tallystick_node.services.reads import ReadService
@@ -325,7 +324,7 @@ class NodeParts:
             StepServicer(log, reads, headers, checks, self.replica),
             BranchServicer(log, reads, headers),
             TeamServicer(log, reads, headers, checks),
-            PayloadServicer(PayloadService(self._log, self.database.reads.payloads, self.time.unix_ms), headers),
+            PayloadServicer(log, reads, headers),
             CausalityServicer(causality, headers),
             RetentionServicer(
                 self._retention,
