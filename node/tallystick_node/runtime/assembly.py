@@ -79,7 +79,6 @@ from tallystick_node.services.retention.on_request import RequestedCompaction
 from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.schema_checks import SchemaChecks
-from tallystick_node.services.schemas import SchemaService
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
@@ -333,12 +332,7 @@ class NodeParts:
                 self._compaction,
                 headers,
             ),
-            SchemaServicer(
-                SchemaService(
-                    self._log, self.database.reads.registry, validators, self.time.unix_ms, lambda: self.replica.version
-                ),
-                headers,
-            ),
+            SchemaServicer(log, reads, headers, validators),
             self._backup_service(),
             self._access_service(headers),
             self.maintenance,

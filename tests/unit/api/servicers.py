@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from tallystick_node.api.calls import KnownContext
 from tallystick_node.api.headers import Headers, NodePosition
 
 HEADERS = Headers("a", SimpleNamespace(node_position=lambda: NodePosition(1, "", 0)))
@@ -12,8 +13,12 @@ HEADERS = Headers("a", SimpleNamespace(node_position=lambda: NodePosition(1, "",
 class AbortedError(Exception):
     """The servicer ended the call with an error."""
 
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
 
-class Context:
+
+class Context(KnownContext):
     """The context of a call that has no identity and a second left."""
 
     def time_remaining(self) -> float:
@@ -22,5 +27,5 @@ class Context:
     def auth_context(self) -> dict[str, list[bytes]]:
         return {}
 
-    async def abort(self, code: object, details: str, _trailers: object) -> None:
-        raise AbortedError(code, details)
+    async def abort(self, _code: object, details: str, _trailers: object) -> None:
+        raise AbortedError(self.reason, details)

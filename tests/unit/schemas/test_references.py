@@ -10,17 +10,16 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from tallystick.errors import Invalid, Reason, Unavailable
+from tallystick.errors import Invalid, NoLeader, Reason
+from tallystick.v1 import schema_pb2
+from tallystick_node.api.schemas import SchemaServicer
 from tallystick_node.core import limits
 from tallystick_node.core.json_values import JsonObject, JsonValue
-from tallystick_node.core.schemas import Compatibility, Subject, SubjectKind
 from tallystick_node.schemas.compatibility import incompatibilities
 from tallystick_node.schemas.document_rules import validate_document
 from tallystick_node.schemas.references import resolve_references
 from tallystick_node.schemas.validators import CompiledSchema, Validators
-from tallystick_node.services.replicated_log import ReplicatedLog
-from tallystick_node.services.schemas import SchemaService
-from tallystick_node.storage.state.schemas import SchemaQueries
+from tests.unit.api.servicers import HEADERS, AbortedError, Context
 
 SUITE = Path(__file__).with_name("json_schema_test_suite") / "draft2020-12.jsonl"
 """The required tests of github.com/json-schema-org/JSON-Schema-Test-Suite for draft 2020-12."""
@@ -141,25 +140,18 @@ async def test_older_nodes_get_only_schemas_that_they_read(
 
     async def submit(command: object, *_: object) -> None:
         proposed.append(command)
+        raise NoLeader("it was proposed")
 
-    async def ready(_: object) -> None: ...
+    async def catch_up(_: object) -> None: ...
 
-    log = cast("ReplicatedLog", SimpleNamespace(submit=submit, ready=ready, read_or_stop=lambda look: look()))
-    reads = cast("SchemaQueries", SimpleNamespace(newest_version=lambda *_: None))
-    service = SchemaService(log, reads, Validators(), lambda: 0, lambda: version)
-    registering = service.register(
-        "demo",
-        Subject(SubjectKind.STATE, ""),
-        orjson.dumps(document),
-        version=0,
-        compatibility=Compatibility.BACKWARD,
-        actor="",
-        timeout_s=1,
+    log = SimpleNamespace(
+        submit=submit, catch_up=catch_up, read_or_stop=lambda look: look(), unix_ms=int, version=version
     )
-    if is_refused:
-        with pytest.raises(Unavailable) as error:
-            await registering
-        assert error.value.reason is Reason.BEHIND
-    else:
+    reads = SimpleNamespace(registry=SimpleNamespace(newest_version=lambda *_: None))
+    request = schema_pb2.RegisterSchemaRequest(namespace="demo", document=orjson.dumps(document))
+    request.subject.state_prefix = ""
+    registering = SchemaServicer(log, reads, HEADERS, Validators()).RegisterSchema(request, Context())
+    with pytest.raises(AbortedError) as error:
         await registering
+    assert error.value.reason == (Reason.BEHIND if is_refused else Reason.NO_LEADER)
     assert bool(proposed) != is_refused
