@@ -13,7 +13,7 @@ from tallystick_node.access.active_rules import ActiveRules
 from tallystick_node.access.audit.log import open_audit
 from tallystick_node.access.authentication import make_authenticator
 from tallystick_node.access.guard import Guard
-from tallystick_node.api.access import AccessServicer
+from tallystick_node.api.access import AccessServicer, report_missing_tls
 from tallystick_node.api.backups import BackupServicer
 from tallystick_node.api.branches import BranchServicer
 from tallystick_node.api.causality import CausalityServicer
@@ -60,7 +60,6 @@ from tallystick_node.runtime.data_folder import DataFolder
 from tallystick_node.runtime.member_data import MemberData
 from tallystick_node.runtime.status import NodeStatus
 from tallystick_node.schemas.validators import Validators
-from tallystick_node.services.access import AccessService, report_missing_tls
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.causality import CausalityService
 from tallystick_node.services.erased_files import ErasedFiles
@@ -300,6 +299,8 @@ class NodeParts:
         log, reads = self._log, self.database.reads
         causality = CausalityService(self._log, self.database.reads.causality, self.feed, self.contexts.observed)
         self.maintenance = MaintenanceServicer(self.status.report, headers, self._log)
+        if self._config.tls is None:
+            report_missing_tls(self.access)
         servicers = [
             StateServicer(log, reads, headers, self.feed, checks, self._host),
             ClusterServicer(self.status.report, headers),
@@ -334,19 +335,12 @@ class NodeParts:
             ),
             SchemaServicer(log, reads, headers, validators),
             self._backup_service(),
-            self._access_service(headers),
+            AccessServicer(log, reads, headers, self.access),
             self.maintenance,
             self._erasure_service(headers),
             ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
-
-    def _access_service(self, headers: Headers) -> AccessServicer:
-        if self._config.tls is None:
-            report_missing_tls(self.access)
-        stored = self.database.reads.access
-        service = AccessService(self._log, stored, self.access, self.time.unix_ms, lambda: self.replica.version)
-        return AccessServicer(service, headers)
 
     def _erasure_service(self, headers: Headers) -> ErasureServicer:
         service = ErasureService(self._log, self.database.reads.erasures, self.time.unix_ms, self.replica)
