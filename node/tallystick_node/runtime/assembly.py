@@ -63,7 +63,6 @@ from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.causality import CausalityService
 from tallystick_node.services.erased_files import ErasedFiles
-from tallystick_node.services.erasures import ErasureService
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.read_gate import ReadGate
@@ -337,14 +336,10 @@ class NodeParts:
             self._backup_service(),
             AccessServicer(log, reads, headers, self.access),
             self.maintenance,
-            self._erasure_service(headers),
+            ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
             ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
-
-    def _erasure_service(self, headers: Headers) -> ErasureServicer:
-        service = ErasureService(self._log, self.database.reads.erasures, self.time.unix_ms, self.replica)
-        return ErasureServicer(service, self.erased_files, self._config, self._host.files, headers)
 
     def _backup_service(self) -> BackupServicer:
         database, documents = self.database, self._config.data_folder / DOCUMENTS_NAME / DOCUMENTS_FILE_NAME

@@ -11,8 +11,8 @@ import pytest
 from tallystick import Reason, Unavailable, Undecided, ops
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
-from tallystick_node.services import erasures
 from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.versions import Since
 from tests.cluster.harness.erase import plant
 from tests.simulated.harness.removal import database_path, refused, tables_with
 from tests.simulated.removal.test_erase import SECRET, nodes_with, play
@@ -102,7 +102,7 @@ def test_new_writes_create_the_agent(monkeypatch):
 
 
 def test_keys_are_kept_only_once_all_members_read_them(monkeypatch):
-    monkeypatch.setattr(erasures, "ERASED_KEYS_VERSION", 1000)
+    monkeypatch.setattr(Replica, "version", Since.ERASED_KEYS - 1)
 
     async def scenario(_, client):
         await write(client, "a", "k")
@@ -121,7 +121,7 @@ def test_a_node_that_has_not_applied_the_upgrade_catches_up_first(monkeypatch):
 
     async def scenario(_, client):
         await write(client, "a", "k")
-        monkeypatch.setattr(Replica, "version", erasures.ERASE_VERSION)
+        monkeypatch.setattr(Replica, "version", Since.ERASURE)
         monkeypatch.setattr(ReplicatedLog, "ready", catch_up)
         await client.agent("a").erase()
         with refused(Reason.KEY_REUSED):

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from tallystick_node.access.owned_names import questions_prefix
+from tallystick_node.api.erasures import find_leftovers
 from tallystick_node.config.values import ArchiveSetting, S3Location
 from tallystick_node.core.types import Target
-from tallystick_node.services.erased_leftovers import find_leftovers
 from tallystick_node.services.retention.archive.log_file import path_part
 from tallystick_node.services.retention.archive.s3 import open_client
 from tallystick_node.storage.files import RealFiles
