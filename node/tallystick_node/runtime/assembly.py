@@ -67,7 +67,6 @@ from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
 from tallystick_node.services.read_gate import ReadGate
 from tallystick_node.services.readiness import Readiness
-from tallystick_node.services.reads import ReadService
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.payload_files import PayloadFiles
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
@@ -337,7 +336,7 @@ class NodeParts:
             AccessServicer(log, reads, headers, self.access),
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
-            ReadServicer(ReadService(self._log, self.database.reads), self._retention, headers),
+            ReadServicer(log, reads, headers),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 

@@ -1,24 +1,48 @@
-"""Counts and lists the agents of a namespace by activity. All callers share one index of the namespace."""
+"""Counts and lists the agents of a namespace by activity. All callers share one index of the namespace.
+
+Reads keep it up to date, so writes cost nothing more: the first looks at all agents, later ones at those with events
+since. The work is done in batches, with writes in between. An agent that changes after it was looked at has an event
+after `position`, and so is looked at again.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import heapq
-from bisect import bisect_left
-from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, insort
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Generator, Iterator, Reversible, Sequence
 from functools import partial
-from itertools import islice
-from typing import NamedTuple
+from itertools import filterfalse, islice
+from typing import Final, NamedTuple
 
-from tallystick._model.overview import Activity, AgentSummary
-from tallystick_node.core.checks import check_name
-from tallystick_node.services.activity_index import ActivityIndex
+from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.overview import Activity, AgentSummary, StopReason
+from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error
+from tallystick.v1 import state_pb2
+from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, questions_prefix
+from tallystick_node.core import runs
+from tallystick_node.core.checks import check_name, is_name
+from tallystick_node.core.json_values import load_json
+from tallystick_node.core.steps import StepStatus
+from tallystick_node.core.types import MAIN, LogRecord
+from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, agent_ranges, unrestricted
 from tallystick_node.storage import limits
 from tallystick_node.storage.pages import NameRange
-from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.storage.state.activities import LONG_LOG, EndedLease
+from tallystick_node.storage.state.queries import Head, StateQueries
+
+_STEPS_OF_RUNS: Final = (runs.PREFIX, "once::")
+
+_BY_STATUS: Final = {
+    str(StepStatus.BEGUN.value): StopReason.UNKNOWN_OUTCOME,
+    str(StepStatus.FAILED.value): StopReason.STEP_FAILED,
+}
+
+_SMALL_BATCHES: Final = 4
+"""Agents with leases, questions or changes take about this many times longer to look at."""
 
 
 class Listing(NamedTuple):
@@ -127,3 +151,229 @@ def _first_names(index: ActivityIndex, listing: Listing, ranges: Sequence[NameRa
 
     listed = [visible(names) for activity, names in index.names.items() if listing.activity in (None, activity)]
     return list(islice(heapq.merge(*listed), listing.limit + 1))
+
+
+class _Stop(NamedTuple):
+    """Why a program has stopped. `error_step` names the step that has the error of its run; "" if none has."""
+
+    reason: StopReason
+    error_step: str = ""
+
+
+class ActivityIndex:
+    """The agents of a namespace by activity. Call `advance` until `has_reached` the wanted position.
+
+    Attributes:
+        position: all events up to this global position are included, once all agents were looked at.
+        is_cut: agents or questions were left out, because there are too many.
+        names: sorted, for each activity.
+        holders, questions, stop_reasons: by agent, of those that have one.
+    """
+
+    def __init__(self, reads: StateQueries, namespace: str) -> None:
+        self._reads = reads
+        self._queries = reads.activities
+        self._namespace = namespace
+        self.position = reads.position
+        self.is_cut = False
+        self.names: dict[Activity, list[str]] = {activity: [] for activity in Activity}
+        self.holders: dict[str, str] = {}
+        self.questions = Counter[str]()
+        self.stop_reasons: dict[str, StopReason] = {}
+        self._error_steps: dict[str, str] = {}
+        self._activities: dict[str, Activity] = {}
+        """Of the agents that are not idle."""
+        self._askers: dict[str, str] = {}
+        """Agents by the names of their open questions."""
+        self._pauses: set[str] = set()
+        """Name prefixes of the pauses that are asked for."""
+        self._pause_prefixes: dict[str, list[str]] = {}
+        """By agent, the prefixes that pauses of its held leases would have. `_pausable` is the reverse."""
+        self._pausable: dict[str, str] = {}
+        self._has_all = False
+        self._work = self._batches()
+
+    def __len__(self) -> int:
+        return sum(map(len, self.names.values()))
+
+    def has_reached(self, position: int) -> bool:
+        """Return whether all agents are included, with their events up to a global position."""
+        return self._has_all and self.position >= position
+
+    def advance(self) -> None:
+        """Do one batch of work. After an exception, the index must be dropped."""
+        next(self._work)
+
+    def activity(self, name: str) -> Activity:
+        """Return the activity of an agent in `names`."""
+        return self._activities.get(name, Activity.IDLE)
+
+    def error(self, log: LogRecord) -> str | None:
+        """Return the error that ended the run of the agent with this log, if it is stopped and one is stored."""
+        step = self._error_steps.get(log.target.agent)
+        end = None if step is None else self._queries.step_end(log, step)
+        payload = None if end is None else load_json(state_pb2.Mutation.FromString(end.raw).payload)
+        text = payload.get("result") if isinstance(payload, dict) else None
+        return text[:ERROR_CHARS] if isinstance(text, str) else None
+
+    def _batches(self) -> Iterator[None]:
+        yield from self._look_at_all()
+        self._has_all = True
+        while True:
+            yield
+            upto = min(self._reads.position, self.position + limits.OVERVIEW_BATCH_EVENTS)
+            yield from self._look_at(self._queries.changed(self._namespace, self.position, upto))
+            self.position = upto
+
+    def _look_at_all(self) -> Iterator[None]:
+        size, rest = limits.OVERVIEW_BATCH_AGENTS, NameRange()
+        while not self.is_cut and (found := self._queries.agents_in(self._namespace, rest, size)):
+            yield from self._add(found)
+            rest = rest.cut(first=NameRange.of_name(next(reversed(found))).end)
+            yield
+        after = ""
+        while names := self._queries.holding_names(self._namespace, after, size):
+            yield from self._look_at(names)
+            after = names[-1]
+            yield
+
+    def _add(self, found: dict[str, EndedLease | None]) -> Iterator[None]:
+        """Add the next agents in the order of names. Most are idle, and are added all at once."""
+        owned = [name for name in found if name.startswith(OWNED)] if _may_be_owned(found) else []
+        others = {*owned, *found.keys() & self._activities.keys()}  # the latter were looked at with their questions
+        for name, ended in found.items() if any(found.values()) else ():
+            if ended is not None and name not in others and (stop := (yield from self._stop(ended))):
+                self._place(name, stop, has_log=True)
+                others.add(name)
+        names, idle = [*filterfalse(others.__contains__, found)], self.names[Activity.IDLE]
+        if names and (not idle or idle[-1] < names[0]) and len(self) + len(names) <= limits.OVERVIEW_AGENTS:
+            idle += names
+        else:
+            for name in names:
+                self._place(name, None, has_log=True)
+        yield from self._look_at(owned)
+
+    def _look_at(self, names: Collection[str]) -> Iterator[None]:
+        """Update these names, and the agents that the questions and pauses among them belong to."""
+        ordered, size = sorted(names), max(1, limits.OVERVIEW_BATCH_AGENTS // _SMALL_BATCHES)
+        for start in range(0, len(ordered), size):
+            if start:
+                yield
+            batch = ordered[start : start + size]
+            agents = {name for name in batch if not name.startswith(OWNED)}
+            agents |= self._update_questions([name for name in batch if name.startswith(QUESTIONS)])
+            agents |= self._update_pauses([name for name in batch if name.startswith(PAUSES)])
+            self._update_holders(agents)
+            found = self._queries.agents(self._namespace, agents)
+            for name in sorted(agents):
+                ended = found.get(name)
+                stop = None if ended is None else (yield from self._stop(ended))
+                self._place(name, stop, has_log=name in found)
+
+    def _update_questions(self, names: list[str]) -> set[str]:
+        """Return the agents that these questions belong or belonged to."""
+        logs, agents = self._queries.logs(self._namespace, names), set[str]()
+        for name in names:
+            if before := self._askers.pop(name, ""):
+                self.questions[before] -= 1
+                if not self.questions[before]:
+                    del self.questions[before]
+            asker = self._asker(logs.get(name))
+            if asker and self._has_room(len(self._askers)):
+                self._askers[name] = asker
+                self.questions[asker] += 1
+            agents |= {before, asker}
+        return agents - {""}
+
+    def _asker(self, log: LogRecord | None) -> str:
+        """Return the agent that asks the question in a log; "" if it is none, or if a second mutation answers it."""
+        if log is None or log.seq != 1:
+            return ""
+        match self._question(log):
+            # The digest in the name is what the access rules checked.
+            case {"agent": str(agent)} if questions_prefix(agent) == owned_prefix(log.target.agent):
+                return agent if is_name(agent) and not agent.startswith(OWNED) else ""
+            case _:
+                return ""
+
+    def _question(self, log: LogRecord) -> object:
+        first = self._queries.first_mutation(log)
+        if first is None:  # retention has left only the state
+            state = load_json(self._reads.read_state(log.target, Head()).state)
+            return state.get("question") if isinstance(state, dict) else None
+        operations = decode_mutation(first.raw).operations
+        return load_json(operations[0].value) if operations and operations[0].value else None
+
+    def _update_pauses(self, names: list[str]) -> set[str]:
+        """Return the agents with a held lease that these pauses belong to."""
+        asked = [name for name in names if name == f"{owned_prefix(name)}asked"]
+        prefixes = set(map(owned_prefix, asked))
+        self._pauses -= prefixes
+        self._pauses |= {owned_prefix(each.target.agent) for each in self._queries.held_leases(self._namespace, asked)}
+        return {self._pausable[prefix] for prefix in prefixes if prefix in self._pausable}
+
+    def _update_holders(self, agents: set[str]) -> None:
+        for name in agents:
+            self.holders.pop(name, None)
+            for prefix in self._pause_prefixes.pop(name, ()):
+                self._pausable.pop(prefix, None)
+        for lease in self._queries.held_leases(self._namespace, agents):
+            _, name, branch = lease.target
+            if branch == MAIN or name not in self.holders:
+                self.holders[name] = lease.holder
+            prefix = pauses_prefix(name, branch)
+            self._pause_prefixes.setdefault(name, []).append(prefix)
+            self._pausable[prefix] = name
+
+    def _stop(self, ended: EndedLease) -> Generator[None, None, _Stop | None]:
+        step = ended.newest_step or ""
+        if step == LONG_LOG:
+            step = (yield from self._queries.newest_step(ended.log)) or ""
+        status, name = step[:1], step[1:]
+        error_step = name if is_error(name) else ""
+        if is_bookkeeping(name):  # it must not hide that the step before it has failed
+            status = ((yield from self._queries.newest_step(ended.log, with_bookkeeping=False)) or "")[:1]
+        if status in _BY_STATUS:
+            return _Stop(_BY_STATUS[status], error_step)
+        if ended.has_expired:
+            return _Stop(StopReason.LEASE_EXPIRED, error_step)
+        return _Stop(StopReason.RUN_UNFINISHED, error_step) if name.startswith(_STEPS_OF_RUNS) else None
+
+    def _place(self, name: str, stop: _Stop | None, *, has_log: bool) -> None:
+        """Move an agent to the list of its activity, or remove it if nothing is left of it."""
+        if name in self.questions:
+            activity, stop = Activity.WAITING, None
+        elif name in self.holders:
+            is_paused = not self._pauses.isdisjoint(self._pause_prefixes[name])
+            activity, stop = (Activity.STOPPED, _Stop(StopReason.PAUSED)) if is_paused else (Activity.WORKING, None)
+        else:
+            activity = Activity.IDLE if stop is None else Activity.STOPPED
+        before = self._activities.pop(name, Activity.IDLE)
+        self.stop_reasons.pop(name, None)
+        self._error_steps.pop(name, None)
+        is_left = has_log or activity is not Activity.IDLE
+        _remove(self.names[before], name)
+        if not is_left or not self._has_room(len(self)):
+            return
+        insort(self.names[activity], name)
+        if activity is not Activity.IDLE:
+            self._activities[name] = activity
+        if stop is not None:
+            self.stop_reasons[name] = stop.reason
+            if stop.error_step:
+                self._error_steps[name] = stop.error_step
+
+    def _has_room(self, items: int) -> bool:
+        self.is_cut |= items >= limits.OVERVIEW_AGENTS
+        return items < limits.OVERVIEW_AGENTS
+
+
+def _may_be_owned(names: Reversible[str]) -> bool:
+    """Return whether these sorted names reach into the range of questions and pauses."""
+    return next(iter(names)) < NameRange.with_prefix(OWNED[-1]).end and next(reversed(names)) >= OWNED[0]
+
+
+def _remove(names: list[str], name: str) -> None:
+    at = bisect_left(names, name)
+    if at < len(names) and names[at] == name:
+        del names[at]

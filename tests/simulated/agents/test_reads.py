@@ -306,7 +306,7 @@ def test_a_long_listing_lets_writes_pass_and_leaves_out_what_they_delete(monkeyp
                 written.append(await client.agent("a").append(ops.set("/n", 2)))
                 await client.agent("c").delete()
 
-        monkeypatch.setattr("tallystick_node.services.reads.asyncio", SimpleNamespace(sleep=pause))
+        monkeypatch.setattr("tallystick_node.api.reads.asyncio", SimpleNamespace(sleep=pause))
         found = await listed(client.states(path="/n"))
         assert [(each.name, each.state) for each in found] == [(name, 1) for name in "abdef"]
         assert found[0].revision.position < written[0].revision.position <= found[1].revision.position
