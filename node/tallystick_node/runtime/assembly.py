@@ -61,7 +61,6 @@ from tallystick_node.runtime.member_data import MemberData
 from tallystick_node.runtime.status import NodeStatus
 from tallystick_node.schemas.validators import Validators
 from tallystick_node.services.applier import EntryApplier, Outcomes
-from tallystick_node.services.causality import CausalityService
 from tallystick_node.services.erased_files import ErasedFiles
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import PayloadCollectionTask
@@ -295,7 +294,6 @@ class NodeParts:
         validators = Validators()
         checks = SchemaChecks(self._log, self.database.reads.registry, validators)
         log, reads = self._log, self.database.reads
-        causality = CausalityService(self._log, self.database.reads.causality, self.feed, self.contexts.observed)
         self.maintenance = MaintenanceServicer(self.status.report, headers, self._log)
         if self._config.tls is None:
             report_missing_tls(self.access)
@@ -323,7 +321,7 @@ class NodeParts:
             BranchServicer(log, reads, headers),
             TeamServicer(log, reads, headers, checks),
             PayloadServicer(log, reads, headers),
-            CausalityServicer(causality, headers),
+            CausalityServicer(log, reads, headers, self.feed, self.contexts.observed),
             RetentionServicer(
                 self._retention,
                 RetentionDryRun(self._log, self._log_reader, self._host.clock, self.time.removal_unix_ms),

@@ -24,7 +24,7 @@ from tallystick_node.contexts.updates import state_vectors
 
 
 class CursorChanges:
-    """Implements `tallystick_node.services.causality.ContextChanges`."""
+    """Implements `tallystick_node.api.causality.ContextChanges`."""
 
     def __init__(self, registry: ContextRegistry, merged: DocumentService, hub: DocumentHub) -> None:
         self._registry = registry
