@@ -69,10 +69,7 @@ from tallystick_node.services.readiness import Readiness
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.payload_files import PayloadFiles
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
-from tallystick_node.services.retention.dry_run import RetentionDryRun
 from tallystick_node.services.retention.log_reader import LogReader
-from tallystick_node.services.retention.on_request import RequestedCompaction
-from tallystick_node.services.retention.service import RetentionService
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
@@ -186,14 +183,12 @@ class NodeParts:
             self._host.files,
             config.disk_reserve_bytes,
         )
-        self._retention = RetentionService(log, reads.retention, self.time.unix_ms, lambda: replica.version)
         self._log_reader = LogReader(log, reads)
         archives = open_archives(config.archives, self._host.files, config.node_id, self._data_key)
-        archiving = ArchiveWriter(archives, PayloadFiles(log, reads.payloads))
+        self._archiving = ArchiveWriter(archives, PayloadFiles(log, reads.payloads))
         self.retention_task = RetentionTask(
-            log, self._log_reader, archiving, every_s=config.retention_every_s, actor=f"node:{config.node_id}"
+            log, self._log_reader, self._archiving, every_s=config.retention_every_s, actor=f"node:{config.node_id}"
         )
-        self._compaction = RequestedCompaction(log, self._log_reader, self._retention, archiving, self.retention_task)
 
     def _build_links(self, on_removed: Callable[[str], None]) -> None:
         config, host, replica, identity = self._config, self._host, self.replica, self._data.identity
@@ -322,13 +317,7 @@ class NodeParts:
             TeamServicer(log, reads, headers, checks),
             PayloadServicer(log, reads, headers),
             CausalityServicer(log, reads, headers, self.feed, self.contexts.observed),
-            RetentionServicer(
-                self._retention,
-                RetentionDryRun(self._log, self._log_reader, self._host.clock, self.time.removal_unix_ms),
-                self.retention_task,
-                self._compaction,
-                headers,
-            ),
+            RetentionServicer(log, reads, headers, self.retention_task, self._archiving, self._host.clock),
             SchemaServicer(log, reads, headers, validators),
             self._backup_service(),
             AccessServicer(log, reads, headers, self.access),

@@ -8,10 +8,11 @@ import pytest
 
 from tallystick import Mutation, Reason, RetentionHold, RetentionPolicy, ops
 from tallystick.history import beginning, export
+from tallystick_node.api import retention as on_request
+from tallystick_node.api.retention import RetentionService
 from tallystick_node.config.values import ArchiveSetting
 from tallystick_node.core.retention import RetentionPolicy as CorePolicy
-from tallystick_node.services.retention import log_reader, on_request
-from tallystick_node.services.retention.service import RetentionService
+from tallystick_node.services.retention import log_reader
 from tests.simulated.harness.removal import (
     checkpoint_names,
     database_path,
