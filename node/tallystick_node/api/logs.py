@@ -38,15 +38,15 @@ from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.feed.feed import EventFilter, Feed
 from tallystick_node.host.interface import Host
 from tallystick_node.services import visible
-from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items
-from tallystick_node.services.schema_checks import (
-    RequestedAppend,
-    SchemaChecks,
-    before_unchecked,
+from tallystick_node.services.replicated_log import (
+    Consistency,
+    ReadOptions,
+    ReplicatedLog,
     deadline_in,
-    is_unchecked,
+    page_items,
     remaining_s,
 )
+from tallystick_node.services.schema_checks import RequestedAppend, SchemaChecks, before_unchecked, is_unchecked
 from tallystick_node.services.visible import VisibleLogs, visible_page
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError
 from tallystick_node.storage.pages import Page
@@ -166,7 +166,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         appends = [each for each in admitted if isinstance(each, RequestedAppend)]
         deadline = deadline_in(timeout_s)
         done: list[AppendResult | Refused] = []
-        # A new schema makes `core` refuse all later appends of its namespace, and only those. So order needs just one.
+        # After a new schema, `core` refuses the remaining appends of its namespace, but would commit those of others.
         is_of_one_namespace = len({each.command.target.namespace for each in appends}) == 1
         if is_of_one_namespace and all(map(self._is_free_of_schemas, appends)):
             commands = [(each.command, each.key) for each in appends]
@@ -188,9 +188,8 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         check_adds(version, _operations((request,)))
         target, now_ms, actor = messages.target(request.agent), self._log.unix_ms(), calls.actor(context, request.actor)
         checkpoint = None
-        if (
-            request.HasField("checkpoint") and version >= Since.APPEND_CHECKPOINTS
-        ):  # else the client takes it afterwards
+        # Until every member reads an append with a checkpoint, the client takes the checkpoint afterwards.
+        if request.HasField("checkpoint") and version >= Since.APPEND_CHECKPOINTS:
             checkpoint = _checkpoint_command(request.checkpoint, time_unix_ms=now_ms, actor=actor)
             checkpoint = replace(checkpoint, target=target, expected_seq=None, epoch=0)
         command = Append(
@@ -200,9 +199,7 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
             epoch=request.epoch,
             actor=actor,
-            schemas=self._reads.registry.position(
-                target.namespace
-            ),  # `core` refuses the command if there are newer ones
+            schemas=self._reads.registry.position(target.namespace),  # `core` refuses it if there are newer ones
             checkpoint=checkpoint,
         )
         return RequestedAppend(command, request.mutations, request.idempotency_key)

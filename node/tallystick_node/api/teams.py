@@ -12,7 +12,7 @@ from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context, read_options
 from tallystick_node.api.headers import Headers, position_of
 from tallystick_node.api.logs import catch_up_for_adds, check_adds
-from tallystick_node.core import limits, teams
+from tallystick_node.core import limits, teams, transactions
 from tallystick_node.core.agent_deletions import AgentsDeleteResult, DeleteAgents, NamedDeletion
 from tallystick_node.core.checks import check_name
 from tallystick_node.core.logs import AppendResult
@@ -25,7 +25,7 @@ from tallystick_node.core.teams import (
     TeamCheckpointResult,
     TeamMember,
 )
-from tallystick_node.core.transactions import Part, Transact, TransactionResult, mutation_offsets
+from tallystick_node.core.transactions import Part, TransactionResult, mutation_offsets
 from tallystick_node.core.types import MAIN, Target
 from tallystick_node.encoding.commands import encode_command
 from tallystick_node.encoding.fingerprints import with_key
@@ -166,7 +166,9 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
                 continue
             state, head_seq = await self._state(target, member)
             message = _member(request.namespace, member)
-            states.append(team_pb2.TeamState(member=message, state=state, head_seq=head_seq, is_gone=state is None))
+            states.append(
+                team_pb2.TeamState(member=message, state=state or b"", head_seq=head_seq, is_gone=state is None)
+            )
             size_bytes += len(state or b"")
         return team_pb2.ReadTeamResponse(
             header=self._headers.make(), states=states, looked_at=looked_at, more=looked_at < len(record.members)
@@ -183,12 +185,12 @@ class TeamServicer(calls.StoreServicer, team_pb2_grpc.TeamServiceServicer):
         encode_command(command)  # refuses what does not depend on state before the schema checks
         return await self._checks.transact_and_delete(command, [part.mutations for part in request.parts], timeout_s)
 
-    def _transaction(self, request: team_pb2.TransactRequest, actor: str) -> Transact:
+    def _transaction(self, request: team_pb2.TransactRequest, actor: str) -> transactions.Transact:
         version = _ORDERED_BY_NAME if self._log.version >= _ORDERED_BY_NAME else 0
         sizes = [(_target(request.namespace, part.agent), len(part.mutations)) for part in request.parts]
         offsets = mutation_offsets(sizes, by_name=version > 0)
         parts = [_admit_part(request.namespace, at, part, offsets[at]) for at, part in enumerate(request.parts)]
-        return Transact(self._log.unix_ms(), tuple(parts), actor=actor, version=version)
+        return transactions.Transact(self._log.unix_ms(), tuple(parts), actor=actor, version=version)
 
     async def _checkpoint(self, namespace: str, name: str, read_from: ReadOptions) -> TeamCheckpointRecord:
         check_name("namespace", namespace)

@@ -113,7 +113,7 @@ class NodeParts:
         self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
-        self._applier.listeners.extend((self.erased_files, self.lease_expiry, self._registry))
+        self._applier.listeners.extend((self.erased_files, self._registry))
         self._applier.lease_listeners.append(self.lease_expiry)
         self._build_snapshots()
         self.auto_join = AutoJoin(
@@ -285,11 +285,11 @@ class NodeParts:
         )
 
     def _client_server(self) -> ClientServer:
-        headers = Headers(self._config.node_id, self.status, self._log)
-        validators = Validators()
-        checks = SchemaChecks(self._log, self.database.reads.registry, validators)
         log, reads = self._log, self.database.reads
-        self.maintenance = MaintenanceServicer(self.status.report, headers, self._log)
+        headers = Headers(self._config.node_id, self.status, log)
+        validators = Validators()
+        checks = SchemaChecks(log, reads.registry, validators)
+        self.maintenance = MaintenanceServicer(self.status.report, headers, log)
         if self._config.tls is None:
             report_missing_tls(self.access)
         servicers = [
@@ -301,7 +301,7 @@ class NodeParts:
                 headers,
                 has_peers=self._config.peer_address is not None,
                 lacks_tls=self._data.data_keys is not None and self._config.tls is None,
-                log=self._log,
+                log=log,
             ),
             ContextServicer(
                 self._registry,
@@ -319,7 +319,7 @@ class NodeParts:
             CausalityServicer(log, reads, headers, self.feed, self.contexts.observed),
             RetentionServicer(log, reads, headers, self.retention_task, self._archiving, self._host.clock),
             SchemaServicer(log, reads, headers, validators),
-            self._backup_service(),
+            self._backup_servicer(),
             AccessServicer(log, reads, headers, self.access),
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
@@ -327,7 +327,7 @@ class NodeParts:
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 
-    def _backup_service(self) -> BackupServicer:
+    def _backup_servicer(self) -> BackupServicer:
         database, documents = self.database, self._config.data_folder / DOCUMENTS_NAME / DOCUMENTS_FILE_NAME
         sources = Sources(
             self._copies,

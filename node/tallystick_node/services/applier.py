@@ -38,6 +38,9 @@ class LeaseListener(Protocol):
     def on_leases_changed(self, records: Sequence[LeaseRecord]) -> None:
         """Take the leases that commands acquired, renewed, released or expired."""
 
+    def reset(self) -> None:
+        """Forget all leases, since a snapshot replaced the state."""
+
 
 class EntryApplier:
     """The state machine that Raft drives.
@@ -124,6 +127,8 @@ class EntryApplier:
 
     def on_state_replaced(self) -> None:
         """Notify watchers and waiting calls that a snapshot replaced the applied state."""
+        for listener in self.lease_listeners:
+            listener.reset()
         self._publish(())
 
     def _publish(self, events: Sequence[Event]) -> None:

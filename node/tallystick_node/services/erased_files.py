@@ -72,7 +72,7 @@ class ErasedFiles:
         self._folder = database.path.parent
         self._erasures = database.reads.erasures
         self._marked = self._read_mark()
-        self._noticed = self._erasures.count
+        self._seen_count = self._erasures.count
         self._due = asyncio.Event()
         self._failure = ""
         self._step = ""
@@ -94,8 +94,8 @@ class ErasedFiles:
         count = self._erasures.count
         if count > self.finished:
             self._due.set()
-        if count != self._noticed:
-            self._noticed = count
+        if count != self._seen_count:
+            self._seen_count = count
             self._feed.drop_events()
             self._database.reads.drop_states()
 

@@ -21,7 +21,6 @@ from typing import Final
 
 from tallystick.errors import TallystickError
 from tallystick_node.core.leases import ExpireLease, LeaseRecord
-from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import batch_commands, encode_command
 from tallystick_node.services.replicated_log import ReplicatedLog
@@ -89,7 +88,7 @@ class LeaseExpiryTask:
         self._count_time()
         term = self._log.leading_term
         if term != self._term:
-            self._reset()
+            self.reset()
             self._term = term
             if term is not None:
                 await self._load_leases()
@@ -106,12 +105,7 @@ class LeaseExpiryTask:
             else:
                 self._counted.pop(record.target, None)
 
-    def on_events(self, events: Sequence[Event]) -> None:
-        """Start again if a snapshot replaced the state."""
-        if not events:
-            self._reset()
-
-    def _reset(self) -> None:
+    def reset(self) -> None:
         """Discard all recorded leases. The next check loads them again, with their full time to live."""
         self._term = None
         self._counted.clear()

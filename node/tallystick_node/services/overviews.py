@@ -1,8 +1,8 @@
-"""Counts and lists the agents of a namespace by activity. All callers share one index of the namespace.
+"""Counts and lists the agents of a namespace by activity. `tallystick.Activity` and `StopReason` define them.
 
-Reads keep it up to date, so writes cost nothing more: the first looks at all agents, later ones at those with events
-since. The work is done in batches, with writes in between. An agent that changes after it was looked at has an event
-after `position`, and so is looked at again.
+All callers share one index of the namespace, in memory. Reads keep it up to date, so writes cost nothing more: the
+first looks at all agents, later ones at those with events since. The work is done in batches, with writes in between.
+An agent that changes after it was looked at has an event after the index's `position`, and so is looked at again.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from tallystick.errors import (
     Denied,
     Invalid,
     NoLeader,
+    Overloaded,
     Reason,
     Refused,
     TallystickError,
@@ -358,20 +359,21 @@ class ReplicatedLog:
         return Corrupt(str(error))
 
 
-def _recheck() -> None:
-    if (recheck := RECHECK.get()) is not None:
-        recheck()
+def deadline_in(timeout_s: float) -> float:
+    """Return the time of the event loop at which a timeout ends."""
+    return asyncio.get_running_loop().time() + timeout_s
 
 
-def _encode(command: Command, key: str) -> bytes:
-    return encode_request(cast("AgentCommand | StepCommand", command), key) if key else encode_command(command)
+def remaining_s(deadline: float, message: str = "the call's time was up before its write was proposed; retry") -> float:
+    """Return the seconds until a deadline.
 
-
-def _encode_or_refuse(command: Command, key: str) -> bytes | Refused:
-    try:
-        return _encode(command, key)
-    except Refused as error:
-        return error
+    Raises:
+        Overloaded: with this message, if no time is left.
+    """
+    left = deadline - asyncio.get_running_loop().time()
+    if left <= 0:
+        raise Overloaded(message)
+    return left
 
 
 @contextlib.contextmanager
@@ -432,3 +434,19 @@ def page_items(field: str, limit: int) -> int:
             metadata={"field": field, "limit": str(limits.PAGE_ITEMS)},
         )
     return limit or DEFAULT_PAGE_ITEMS
+
+
+def _recheck() -> None:
+    if (recheck := RECHECK.get()) is not None:
+        recheck()
+
+
+def _encode(command: Command, key: str) -> bytes:
+    return encode_request(cast("AgentCommand | StepCommand", command), key) if key else encode_command(command)
+
+
+def _encode_or_refuse(command: Command, key: str) -> bytes | Refused:
+    try:
+        return _encode(command, key)
+    except Refused as error:
+        return error

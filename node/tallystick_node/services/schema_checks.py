@@ -2,15 +2,9 @@
 
 Each command names what it was validated against: the position of the newest schema, and the hash of the log's last
 mutation. If either has changed when the command is applied, `core` refuses it as unchecked, and it is validated and
-proposed again.
+proposed again. Errors that `core` finds itself are not raised here: the command is proposed, and `core` refuses it.
 
-- Errors that `core` finds itself are not raised here: the command is proposed, and `core` refuses it.
-- An invalid value is refused only after this node has caught up, since a newer schema or state may make it valid.
-- Appends to one log are validated in order, each on the state that the previous one leads to. The changes to that state
-  are rolled back before other tasks run.
-- If the states of a log have a schema, one call at a time validates it. Concurrent calls on this node would invalidate
-  each other's checks.
-- A request with a known idempotency key is not validated: `core` returns its first result.
+An append to which no schema can apply does not come here, unless `core` has refused it as unchecked.
 """
 
 from __future__ import annotations
@@ -37,11 +31,20 @@ from tallystick_node.core.transactions import Part, Transact, TransactionResult
 from tallystick_node.core.types import STATE_KIND, LogRecord, Refusal, Target
 from tallystick_node.encoding.commands import batch_commands, encode_request
 from tallystick_node.schemas.validators import Validators
-from tallystick_node.services.replicated_log import OutcomeT, ReplicatedLog, result_or_refusal, undecided_once_any
+from tallystick_node.services.replicated_log import (
+    OutcomeT,
+    ReplicatedLog,
+    deadline_in,
+    remaining_s,
+    result_or_refusal,
+    undecided_once_any,
+)
 from tallystick_node.storage.state.schemas import SchemaQueries
 
 ATTEMPTS: Final = 16
 """Attempts at a command while other writes change the log or the schemas."""
+
+_TOO_BUSY: Final = "the log changed during every schema check; retry"
 
 
 class RequestedAppend(NamedTuple):
@@ -53,7 +56,7 @@ class RequestedAppend(NamedTuple):
 
 
 @dataclass(slots=True)
-class _State:
+class _ExpectedState:
     """The expected state of a log, after the appends that were validated so far."""
 
     log: LogRecord
@@ -150,17 +153,17 @@ class SchemaChecks:
                 try:
                     checked = check()
                 except SchemaViolation as found:
-                    if is_current:
+                    if is_current:  # else a newer schema or state may make the value valid
                         raise found.refused from None
-                    await self._log.catch_up(remaining_s(deadline))
+                    await self._log.catch_up(remaining_s(deadline, _TOO_BUSY))
                     is_current = True
                     continue
                 try:
-                    return await self._log.submit(checked, remaining_s(deadline), expected, key=key)
+                    return await self._log.submit(checked, remaining_s(deadline, _TOO_BUSY), expected, key=key)
                 except Refused as error:
                     if not is_unchecked(error):
                         raise
-        raise _too_busy()
+        raise Overloaded(_TOO_BUSY)
 
     async def _append_run(
         self, run: Sequence[RequestedAppend], done: list[AppendResult | Refused], deadline: float
@@ -171,7 +174,7 @@ class SchemaChecks:
             before = len(done)
             encoded, not_valid = self._checked_run(run[before - first :])
             for command in batch_commands(encoded):
-                outcomes = await self._log.propose(command, remaining_s(deadline))
+                outcomes = await self._log.propose(command, remaining_s(deadline, _TOO_BUSY))
                 decided = [result_or_refusal(each, AppendResult) for each in before_unchecked(outcomes)]
                 done += decided
                 if len(decided) < len(outcomes):
@@ -179,11 +182,11 @@ class SchemaChecks:
             if encoded or not_valid is None:
                 attempts = attempts + 1 if len(done) == before else 0
                 if attempts == ATTEMPTS:
-                    raise _too_busy()
+                    raise Overloaded(_TOO_BUSY)
             elif is_current or not isinstance(not_valid, SchemaViolation):
                 done.append(not_valid.refused if isinstance(not_valid, SchemaViolation) else not_valid)
             else:
-                await self._log.catch_up(remaining_s(deadline))
+                await self._log.catch_up(remaining_s(deadline, _TOO_BUSY))
                 is_current = True
 
     def _runs_together(self, asked: RequestedAppend) -> tuple[str, Target | None]:
@@ -195,7 +198,10 @@ class SchemaChecks:
         return target.namespace, target if self._reads.schema_for_agent(target) is not None else None
 
     def _checked_run(self, run: Sequence[RequestedAppend]) -> tuple[list[bytes], SchemaViolation | Refused | None]:
-        """Return the encoded appends up to the first invalid one, and the error of that one."""
+        """Return the encoded appends up to the first invalid one, and the error of that one.
+
+        Each is validated on the state that the previous one leads to. That state is rolled back before other tasks run.
+        """
         encoded: list[bytes] = []
         with self._expected_state(run[0].command.target) as state:
             for asked in run:
@@ -213,14 +219,14 @@ class SchemaChecks:
         if not position or self._log.read_or_stop(lambda: self._reads.is_retry(keyed)):
             return replace(command, schemas=position)
         parts: list[Part] = []
-        for at, (part, handed_in) in enumerate(zip(command.parts, messages, strict=True)):
+        for at, (part, sent) in enumerate(zip(command.parts, messages, strict=True)):
             if not part.mutations:
                 parts.append(part)
                 continue
             append = Append(command.time_unix_ms, part.target, part.mutations, None, part.expected_seq)
             try:
                 with self._expected_state(part.target) as state:
-                    head = self._validate(RequestedAppend(append, handed_in, ""), state).head
+                    head = self._validate(RequestedAppend(append, sent, ""), state).head
             except SchemaViolation as found:
                 found.refused.metadata.update(part=str(at), agent=part.target.agent, branch=part.target.branch)
                 raise
@@ -233,7 +239,7 @@ class SchemaChecks:
             checked = self._validate(RequestedAppend(append, (), key), state)
         return replace(command, schemas=checked.schemas, head=checked.head)
 
-    def _validate(self, asked: RequestedAppend, state: _State | None) -> Append:
+    def _validate(self, asked: RequestedAppend, state: _ExpectedState | None) -> Append:
         """Return the command with what it was validated against, and apply its mutations to `state`.
 
         Raises:
@@ -271,16 +277,16 @@ class SchemaChecks:
             value = load_json(message.payload) if message.payload else None
             self._check_value(namespace, subject, version, value, {"mutation": str(at)})
 
-    def _check_state(self, command: Append, state: _State) -> None:
+    def _check_state(self, command: Append, state: _ExpectedState) -> None:
         """Apply the mutations to the state. If `core` will refuse them, leave the state unchanged."""
         mark = state.document.mark()
         try:
-            rising = schemas.version_changes_at(state.newest, state.present, state.log.seq, command.mutations)
+            new_versions = schemas.version_changes_at(state.newest, state.present, state.log.seq, command.mutations)
             stored = apply_mutations(state.document, command.mutations)
         except Refused:
             state.document.rollback_to(mark)
             return
-        present = rising[-1][1] if rising else state.present
+        present = new_versions[-1][1] if new_versions else state.present
         if present is not None and any(mutation.operations for mutation in command.mutations):
             subject = Subject(SubjectKind.STATE, present.prefix)
             try:
@@ -315,7 +321,7 @@ class SchemaChecks:
             )
 
     @contextlib.contextmanager
-    def _expected_state(self, target: Target) -> Iterator[_State | None]:
+    def _expected_state(self, target: Target) -> Iterator[_ExpectedState | None]:
         """Yield the state of the log if it has a schema, or None. Changes to it are rolled back at the end."""
         newest = self._reads.schema_for_agent(target)
         if newest is None:
@@ -323,17 +329,19 @@ class SchemaChecks:
             return
         found = self._log.read_or_stop(lambda: self._reads.head(target))
         if found is None:
-            yield _State(LogRecord(0, target), EditableState.empty(), newest, None)
+            yield _ExpectedState(LogRecord(0, target), EditableState.empty(), newest, None)
             return
         present = self._log.read_or_stop(lambda: self._reads.state_version(found.log))
         try:
-            yield _State(found.log, found.document, newest, present)
+            yield _ExpectedState(found.log, found.document, newest, present)
         finally:
             found.document.rollback()
 
     @contextlib.asynccontextmanager
     async def _locked(self, targets: Sequence[Target], deadline: float) -> AsyncIterator[None]:
         """Hold the locks of these logs. Callers pass them in sorted order, which prevents deadlocks.
+
+        Without the locks, concurrent calls on this node would invalidate each other's checks.
 
         Raises:
             Overloaded: a lock was not free before the deadline.
@@ -352,7 +360,7 @@ class SchemaChecks:
                 async with asyncio.timeout_at(deadline):
                     await lock.acquire()
             except TimeoutError:
-                raise _too_busy() from None
+                raise Overloaded(_TOO_BUSY) from None
             try:
                 yield
             finally:
@@ -381,24 +389,3 @@ def is_unchecked(outcome: object) -> bool:
 def before_unchecked(outcomes: Iterable[OutcomeT]) -> list[OutcomeT]:
     """Return the outcomes up to the first unchecked one. That command and all later ones must be proposed again."""
     return list(takewhile(lambda outcome: not is_unchecked(outcome), outcomes))
-
-
-def deadline_in(timeout_s: float) -> float:
-    """Return the time of the event loop at which a timeout ends."""
-    return asyncio.get_running_loop().time() + timeout_s
-
-
-def remaining_s(deadline: float) -> float:
-    """Return the remaining time of a call in seconds.
-
-    Raises:
-        Overloaded: no time is left.
-    """
-    left = deadline - asyncio.get_running_loop().time()
-    if left <= 0:
-        raise _too_busy()
-    return left
-
-
-def _too_busy() -> Overloaded:
-    return Overloaded("the log changed during every schema check; retry")

@@ -37,7 +37,7 @@ class Stage:
         self.database = Database.open(path)
         self.machine = EntryApplier(self.database, Feed(self.database.reads))
         self.keeper = LeaseExpiryTask(cast("ReplicatedLog", self), self.database.reads.leases, lambda: self.now_s)
-        self.machine.listeners.extend((self, self.keeper))
+        self.machine.listeners.append(self)
         self.machine.lease_listeners.append(self.keeper)
 
     def unix_ms(self) -> int:

@@ -19,8 +19,8 @@ from tallystick_node.core.transactions import Part, Transact, TransactionResult
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.encoding.mutations import admit_mutations
 from tallystick_node.schemas.validators import Validators
-from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
-from tallystick_node.services.schema_checks import ATTEMPTS, RequestedAppend, SchemaChecks, deadline_in
+from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, deadline_in
+from tallystick_node.services.schema_checks import ATTEMPTS, RequestedAppend, SchemaChecks
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import Head
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
