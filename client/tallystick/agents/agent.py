@@ -1199,7 +1199,9 @@ class Agent:
 
     # Removal
 
-    async def compact(self, *, before: int | None = None, timeout_s: float | None = None) -> CompactedLog:
+    async def compact(
+        self, *, before: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> CompactedLog:
         """Remove the history before a seq now, so that the state at that seq is the oldest that can be read.
 
         Removed are the mutations up to and including `before`, and the checkpoints before it that are not pinned. The
@@ -1213,16 +1215,19 @@ class Agent:
 
         Args:
             before: a seq; None: the end of the log.
+            idempotency_key: only the key that `Undecided` of an earlier call has named. The call then ends at the same
+                mutation as that one, whatever was appended since.
             timeout_s: limits the removal of each 2,000 mutations.
 
         Raises:
             NotFound: the agent does not exist, or its log ends before that seq.
             Unavailable: `ARCHIVE_FAILED`, the archive cannot be written; history that is not there stays.
             Conflict: the agent was deleted and created again meanwhile.
+            Invalid: the key does not come from `Undecided` of this call.
         """
         if before is not None and (isinstance(before, bool) or not isinstance(before, int) or not 0 <= before < 2**63):
             raise Invalid("before must be a seq: a whole number, at least 0", metadata={"field": "before"})
-        return await removal.compact(self._writer, before, timeout_s)
+        return await removal.compact(self._writer, before, idempotency_key, timeout_s)
 
     async def delete_branch(
         self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None

@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from dataclasses import replace
+from typing import Final
 
 from tallystick._model import convert
 from tallystick._model.log import (
+    Consistency,
     Revision,
 )
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.repeating import if_undecided
+from tallystick.agents.reads import request_at
 from tallystick.agents.writes import Writer
 from tallystick.erasure import ErasureWait
+from tallystick.errors import Compacted, Denied, Invalid
 from tallystick.retention import CompactedLog, compacted_of
 from tallystick.v1 import branch_pb2, erasure_pb2, retention_pb2, state_pb2
+
+_KEY: Final = re.compile(r"compact:([0-9]{1,19}):((?:[0-9a-f]{2}){0,64})")
+_REMOVED_HASH: Final = b"\0"
+"""Stands for the hash of a mutation that was removed. A node compares it only if its log has that seq again."""
+_WITH_KEY: Final = 'Repeat the call with `idempotency_key=error.metadata["idempotency_key"]`.'
+_WITHOUT_KEY: Final = (
+    "Repeat the call with `before`. Without it, the call also removes the history that was written since."
+)
 
 
 async def delete_agent(
@@ -72,25 +87,63 @@ async def erase(writer: Writer, idempotency_key: str | None, timeout_s: float | 
     return ErasureWait(writer.calls, writer.ref, answer)
 
 
-async def compact(writer: Writer, before: int | None, timeout_s: float | None) -> CompactedLog:
-    """Remove the history before a seq, part by part. See `Agent.compact`."""
+async def compact(
+    writer: Writer, before: int | None, idempotency_key: str | None, timeout_s: float | None
+) -> CompactedLog:
+    """Remove the history before a seq, part by part. See `Agent.compact`.
+
+    Nodes store no key for a compaction. The key names its point instead, by seq and hash, so that a repetition removes
+    neither later history nor that of a new agent with the same name.
+    """
     request = retention_pb2.CompactLogRequest(agent=writer.ref, before=before, actor=writer.actor)
+    if idempotency_key:
+        request.before, request.hash = _point_in_key(idempotency_key, before)
+    else:
+        with suppress(Denied):  # A client with only the right to delete learns the point from the first answer.
+            request.before, request.hash = await _read_point(writer, before, timeout_s)
     total: CompactedLog | None = None
     while True:
-        with (
-            needs_upgraded_nodes("compacting a log"),
-            if_undecided(
-                "Repeat the call with `before`. Without it, the call also removes the history that was written since."
-            ),
-        ):
+        key = f"compact:{request.before}:{request.hash.hex()}" if request.HasField("before") else ""
+        with needs_upgraded_nodes("compacting a log"), if_undecided(_WITH_KEY if key else _WITHOUT_KEY):
             answer = await writer.calls.write(
-                lambda node: node.retention.CompactLog, request, key="", timeout_s=timeout_s
+                lambda node: node.retention.CompactLog, request, key=key, timeout_s=timeout_s
             )
         writer.calls.session.saw(answer.revision)
         total = compacted_of(answer) if total is None else _added(total, compacted_of(answer))
         if not answer.more:
             return total
         request.before, request.hash = answer.before, answer.hash
+
+
+async def _read_point(writer: Writer, seq: int | None, timeout_s: float | None) -> tuple[int, bytes]:
+    """Return the seq and the hash of a mutation, or of the end of the log."""
+    read = PagedRead(writer.calls, Consistency.LINEARIZABLE, timeout_s)
+    request = request_at(writer.ref, None, seq, None)
+    request.digest_only = True
+    try:
+        answer = await read.send(lambda node: node.state.Read, request)
+    except Compacted:
+        if seq is None:
+            raise
+        return seq, _REMOVED_HASH
+    return answer.seq, answer.hash
+
+
+def _point_in_key(key: str, before: int | None) -> tuple[int, bytes]:
+    """Return the seq and the hash that a key names. Raises `Invalid` for any other key, which would have no effect."""
+    found = _KEY.fullmatch(key) if isinstance(key, str) else None
+    if found is None or int(found[1]) >= 2**63:
+        raise Invalid(
+            "compact takes only the idempotency key that its own `Undecided` has named",
+            metadata={"field": "idempotency_key"},
+            advice='Leave out the key in the first call. After `Undecided`, pass `error.metadata["idempotency_key"]`.',
+        )
+    if before is not None and before != int(found[1]):
+        raise Invalid(
+            f"the idempotency key belongs to a compaction before seq {found[1]}, not before seq {before}",
+            metadata={"field": "idempotency_key"},
+        )
+    return int(found[1]), bytes.fromhex(found[2])
 
 
 def _added(earlier: CompactedLog, part: CompactedLog) -> CompactedLog:

@@ -6,7 +6,9 @@ import asyncio
 
 import pytest
 
-from tallystick import Mutation, Reason, RetentionHold, RetentionPolicy, ops
+from tallystick import Denied, Mutation, Reason, RetentionHold, RetentionPolicy, Undecided, ops
+from tallystick._rpc.calls import AttemptError
+from tallystick._rpc.retry import Failure
 from tallystick.history import beginning, export
 from tallystick_node.api import retention as on_request
 from tallystick_node.api.retention import RetentionService
@@ -260,5 +262,93 @@ def test_a_watch_resumes_at_the_last_removed_mutation_and_misses_nothing(restart
                 await events(client, first.revision)
         found = await events(client, last.revision)
         assert kinds(found) == ["Checkpoint", "CheckpointDeleted", "Compacted", "Mutation"]
+
+    play(scenario)
+
+
+async def key_of_undecided(client, monkeypatch, *, is_applied, **arguments):
+    """Compact the agent "a" while all answers, or all requests, for that are lost. Return the key of the error."""
+    once = client._calls.once
+
+    async def lost(endpoint, method, request, **options):
+        if not options["writes"]:
+            return await once(endpoint, method, request, **options)
+        if is_applied:
+            await once(endpoint, method, request, **options)
+        raise AttemptError(Failure(Undecided("no answer"), maybe_applied=True))
+
+    with monkeypatch.context() as patch, pytest.raises(Undecided) as raised:  # noqa: PT012
+        patch.setattr(client._calls, "once", lost)
+        await client.agent("a").compact(timeout_s=0.2, **arguments)
+    assert "idempotency_key" in raised.value.advice
+    return raised.value.metadata["idempotency_key"]
+
+
+@pytest.mark.usefixtures("small_parts")
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_a_repetition_with_the_key_keeps_what_was_appended_since(monkeypatch, is_applied):
+    async def scenario(cluster, client):
+        await counted(client, 30)
+        key = await key_of_undecided(client, monkeypatch, is_applied=is_applied)
+        async with cluster.connect() as other:
+            agent = await counted(other, 2)
+            for _ in range(2):
+                assert (await agent.compact(idempotency_key=key)).oldest_seq == 30
+            assert await seqs(agent) == [31, 32]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("before", "removed"), [(None, 0), (5, 0), (5, 8)])
+def test_a_repetition_with_the_key_does_not_compact_a_new_agent_of_the_same_name(monkeypatch, before, removed):
+    async def scenario(_, client):
+        agent = await counted(client, 10)
+        await agent.compact(before=removed)
+        key = await key_of_undecided(client, monkeypatch, is_applied=True, before=before)
+        await agent.delete()
+        await agent.append_many([Mutation.of(ops.increment("/other")) for _ in range(12)])
+        with refused(Reason.SEQ_CONFLICT):
+            await agent.compact(before=before, idempotency_key=key)
+        assert len(await seqs(agent)) == 12
+
+    play(scenario)
+
+
+def test_a_key_that_cannot_protect_the_call_is_refused(monkeypatch):
+    async def scenario(_, client):
+        agent = await counted(client, 3)
+        key = await key_of_undecided(client, monkeypatch, is_applied=False, before=2)
+        for arguments in ({"idempotency_key": "job-7"}, {"idempotency_key": key, "before": 3}):
+            with refused(Reason.INVALID_REQUEST, field="idempotency_key"):
+                await agent.compact(**arguments)
+        assert await seqs(agent) == [1, 2, 3]
+
+    play(scenario)
+
+
+def test_the_right_to_delete_is_enough():
+    async def scenario(cluster, client):
+        agent = await counted(client, 3)
+        grants = [{"to": ["cleaner"], "may": ["delete"], "namespace": client.namespace}]
+        rules = {"format": 1, "mode": "enforce", "grants": grants}
+        await client.access.set(rules, expected=(await client.access.get()).revision)
+        async with cluster.connect(identity="cleaner") as cleaner:
+            with pytest.raises(Denied):
+                await cleaner.agent("a").read()
+            assert (await cleaner.agent("a").compact()).oldest_seq == 3
+        assert await seqs(agent) == []
+
+    play(scenario, identity="admin", access_admins=("admin",))
+
+
+def test_a_branch_is_compacted_at_any_seq_after_its_parent_was():
+    async def scenario(_, client):
+        agent = await counted(client, 6)
+        branch = await agent.fork("b", at=4)
+        await branch.append(ops.increment("/n"))
+        await agent.compact(before=3)
+        for before in range(6):
+            assert not (await branch.compact(before=before)).held
+        assert (await branch.read()).state == {"n": 5}
 
     play(scenario)
