@@ -1,29 +1,38 @@
 """The members of the cluster, and changes of them: `client.members`.
 
-A change has no idempotency key. If an attempt may have been applied and the next one is refused, the members are read:
-the change succeeded if they are as requested, otherwise the refusal is raised.
+A change needs no idempotency key, since it is refused or does nothing once the members are as requested. If an attempt
+may have been applied and the next one is refused, the members are read: the change succeeded if they are as requested,
+otherwise the refusal is raised.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from tallystick._model.json import check_text
 from tallystick._model.status import MemberInfo, member_infos
 from tallystick._rpc.calls import Calls, Method
-from tallystick.errors import Refused, Undecided
+from tallystick._rpc.repeating import AS_IT_IS, if_undecided
+from tallystick.errors import Denied, Refused, TallystickError, Unavailable, Undecided
 from tallystick.v1 import cluster_pb2
 
 RequestT = TypeVar("RequestT")
 Found = dict[str, MemberInfo]
 
+_REPEAT: Final = (
+    "A repetition has no second effect. If the first call was applied, `add` and `promote` then raise `AlreadyExists`, "
+    "and `remove` raises `NotFound`."
+)
+_WITHOUT_TARGET: Final = "Check which member leads. A repetition without `to` moves the leadership once more."
+
 
 class Members:
     """The members of a cluster. Created by `Client.members`.
 
-    Members change one at a time: a second change is retried until the first is committed. After `Undecided`, check
-    `list()`: the change may have been applied, or may still be.
+    Members change one at a time: a second change is retried until the first is committed. After `Undecided`, the
+    change may have been applied, or may still be. Repeat the call: it has no second effect, unless the same member was
+    changed in between.
     """
 
     def __init__(self, calls: Calls) -> None:
@@ -62,7 +71,7 @@ class Members:
             AlreadyExists: a member has this id.
             Invalid: the id or an endpoint is not well-formed, or there are too many members.
             Unavailable: nothing happened.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. A repetition raises `AlreadyExists` if it has.
         """
         check_text(node_id=node_id, client_endpoint=client_endpoint, peer_endpoint=peer_endpoint)
         request = cluster_pb2.AddMemberRequest(
@@ -84,8 +93,9 @@ class Members:
 
         Raises:
             NotFound: no member has this id.
+            AlreadyExists: the member is a voter.
             Unavailable: nothing happened; with `LEARNER_BEHIND`, the learner has not caught up.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. A repetition raises `AlreadyExists` if it has.
         """
 
         check_text(node_id=node_id)
@@ -103,7 +113,7 @@ class Members:
             NotFound: no member has this id.
             Invalid: no voter would be left.
             Unavailable: nothing happened.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. A repetition raises `NotFound` if it has.
         """
         check_text(node_id=node_id)
         request = cluster_pb2.RemoveMemberRequest(node_id=node_id)
@@ -121,7 +131,7 @@ class Members:
             NotFound: no member has this id.
             Invalid: no other voter would be left, or the leader runs a version without this call.
             Unavailable: nothing happened.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. Repeat the call before the member is promoted.
         """
 
         check_text(node_id=node_id)
@@ -141,12 +151,13 @@ class Members:
             NotFound: no member has this id.
             Invalid: the member is not a voter.
             Unavailable: no other node became leader in time.
-            Undecided: it is unknown whether the leader changed: check `list()`.
+            Undecided: it is unknown whether the leader changed. A repetition without `to` may change it again.
         """
         check_text(to=to)
         request = cluster_pb2.TransferLeadershipRequest(to_node_id=to or "")
         retry = self._calls.retry(timeout_s)
-        answer = await self._calls.change(lambda node: node.members.TransferLeadership, request, retry)
+        with if_undecided(AS_IT_IS if to else _WITHOUT_TARGET):
+            answer = await self._calls.change(lambda node: node.members.TransferLeadership, request, retry)
         return answer.leader_id
 
     async def _change(
@@ -162,18 +173,23 @@ class Members:
         except Refused:
             if not retry.maybe_applied:
                 raise
-            members = await self.list(timeout_s=timeout_s)
+            try:
+                members = await self.list(timeout_s=timeout_s)
+            except (Unavailable, Denied) as error:  # either would tell the caller that nothing has happened
+                raise _with_advice(retry.final(error)) from error
             if not is_done({member.node_id: member for member in members}):
                 raise
             return members
         except Undecided as error:
-            raise _check_members_hint(error) from error
+            raise _with_advice(error) from error
         leader_id = _node_at(answer.header.leader_endpoint, answer.members)
         return member_infos(answer.members, leader_id, head_index=None)
 
 
-def _check_members_hint(error: Undecided) -> Undecided:
-    return Undecided(f"{error.message}; check the members before you retry", metadata=error.metadata, advice="")
+def _with_advice(error: TallystickError) -> Undecided:
+    return Undecided(
+        f"{error.message}; check the members, or repeat the change", metadata=error.metadata, advice=_REPEAT
+    )
 
 
 def _node_at(endpoint: str, members: Iterable[cluster_pb2.Member]) -> str:

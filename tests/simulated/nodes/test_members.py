@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
-from tallystick import ops
+from tallystick import AlreadyExists, NotFound, ops
 from tallystick.testing import SimCluster
 
 
@@ -46,6 +47,38 @@ def test_a_member_is_added_removed_and_joins_again_under_its_old_name() -> None:
     for seed in range(3):
         with SimCluster(nodes=3, seed=seed) as cluster:
             cluster.run(scenario)
+
+
+def test_a_repeated_change_has_no_second_effect() -> None:
+    """So a caller may repeat a change after `Undecided`, without an idempotency key."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client:
+            members = client.members
+
+            async def repeat(change, *, refusal=None) -> None:
+                await change()
+                before = await summary()
+                with pytest.raises(refusal) if refusal else nullcontext():
+                    await change()
+                assert await summary() == before
+
+            async def summary() -> tuple[object, ...]:
+                listed = await members.list()
+                (leader,) = (each for each in listed if each.is_leader)
+                term = (await client.status(leader.client_endpoint)).term
+                return leader.node_id, term, [(each.node_id, each.is_learner) for each in listed]
+
+            await cluster.add_node("d")
+            endpoints = {"client_endpoint": cluster.endpoint("d"), "peer_endpoint": cluster.peer_endpoint("d")}
+            await repeat(lambda: members.add("d", **endpoints), refusal=AlreadyExists)
+            await repeat(lambda: members.promote("d"), refusal=AlreadyExists)
+            await repeat(lambda: members.transfer_leadership("d"))
+            await repeat(lambda: members.replace("b"))
+            await repeat(lambda: members.remove("a"), refusal=NotFound)
+
+    with SimCluster(nodes=3, seed=1) as cluster:
+        cluster.run(scenario)
 
 
 def test_a_new_node_has_a_new_name() -> None:

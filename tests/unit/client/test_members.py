@@ -145,6 +145,28 @@ async def test_in_the_end_the_last_error_is_said(error: TallystickError) -> None
     assert isinstance(error, Unavailable) or "check the members" in caught.value.message
 
 
+async def test_an_applied_change_stays_undecided_if_the_members_cannot_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def unavailable(**_options: object) -> None:
+        raise NoLeader("nobody leads")
+
+    async with member_nodes() as (control, endpoints), _connect(endpoints) as client:
+        control.answers.append(Says(Undecided("who knows"), applied=True))
+        monkeypatch.setattr(client.members, "list", unavailable)
+        with pytest.raises(Undecided, match="nobody leads"):
+            await _add(client)
+        assert control.members.get("d") is not None
+
+
+@pytest.mark.parametrize(("to", "advice"), [("c", "no second effect"), (None, "once more")])
+async def test_a_transfer_is_said_to_be_repeatable_only_with_a_target(to: str | None, advice: str) -> None:
+    async with member_nodes() as (control, endpoints), _connect(endpoints, 0.25) as client:
+        await client.members.list()
+        control.answers.extend([Says(Undecided("who knows"))] * 200)
+        with pytest.raises(Undecided) as caught:
+            await client.members.transfer_leadership(to)
+    assert advice in caught.value.advice
+
+
 @pytest.mark.parametrize("to", ["c", None])
 async def test_leadership_is_handed_over_by_the_leader(to: str | None) -> None:
     async with (
