@@ -3,6 +3,10 @@
 The nodes recognize a repeated request, but the repetition of such a call is another request: after an undo, the next
 change is the one to undo. So the mutations carry an id that is made of the key and of what the call was asked to do,
 and a repetition looks for that id in the log. The nodes still refuse the key for a second append.
+
+Other writes leave nothing in which a key could be found: an answer, whose question's log is soon deleted, the deletion
+of a team checkpoint, and the registration of a schema. Their key is made by the call and contains a pin, which says
+what the first attempt meant. A repetition then cannot change a later object of the same name.
 """
 
 from __future__ import annotations
@@ -13,9 +17,10 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from tallystick._model.json import JSONLike, encode
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import Appended, Consistency, DecidedMutation, Mutation
-from tallystick.errors import Compacted, NotFound, Reason, TallystickError
+from tallystick.errors import Compacted, Invalid, NotFound, Reason, TallystickError
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -25,6 +30,11 @@ SEARCHED: Final = 1024
 SEARCHED_AT_MOST: Final = 64_000
 """That number once the nodes have said that they know the key."""
 _ID_BYTES: Final = 16
+
+WITH_PINNED_KEY: Final = (
+    'Repeat the call with the same arguments and with the key in `error.metadata["idempotency_key"]`.'
+)
+"""The advice of an `Undecided` that names a key with a pin."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,3 +94,26 @@ class KeyedWrite:
         return Appended(
             last.seq - last.append_index, last.seq, last.hash, last.revision, last.time_unix_ms, replayed=True
         )
+
+
+def pinned_key(pin: str, *request: JSON) -> str:
+    """Return the key for `Undecided` to name, which only a call with the same `request` accepts."""
+    return f"{pin}:{digest_of([pin, *request])}"
+
+
+def pin_in(key: str, *request: JSON) -> str:
+    """Return the pin in a key that `pinned_key` has made.
+
+    Raises:
+        Invalid: it is another key, which could not keep the call from having a second effect.
+    """
+    check_text(idempotency_key=key)
+    pin = key.rpartition(":")[0]
+    if key != pinned_key(pin, *request):
+        raise Invalid(
+            "this call takes only the idempotency key that its own `Undecided` has named",
+            metadata={"field": "idempotency_key"},
+            advice="Leave the key out at first. After `Undecided`, repeat the call with the same arguments and with "
+            'the key in `error.metadata["idempotency_key"]`.',
+        )
+    return pin

@@ -20,14 +20,17 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
 from tallystick._cluster.listings import agent_pages
+from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
 from tallystick._rpc.calls import Calls
+from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
+from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.retry import mark_final
 from tallystick.v1 import state_pb2
 
@@ -46,6 +49,7 @@ ID_CHARS: Final = 150
 
 _QUESTION: Final = "question"
 _ANSWER: Final = "answer"
+_REPEAT_ANSWER: Final = f"{WITH_PINNED_KEY} `NotFound` then means that the question has ended, perhaps by this answer."
 _LAST_UNIX_MS: Final = 253_370_764_800_000  # the year 9999, the last one of `datetime`
 
 logger = logging.getLogger(__name__)
@@ -193,9 +197,17 @@ class Questions:
         return answer
 
     async def answer(
-        self, question_id: str, answer: JSONLike, agent: str | None, timeout_s: float | None, cause: str = ""
+        self,
+        question_id: str,
+        answer: JSONLike,
+        agent: str | None,
+        timeout_s: float | None,
+        cause: str = "",
+        idempotency_key: str | None = None,
     ) -> None:
         """Answer an open question. See `Client.answer`."""
+        call = ("answer", self._namespace, question_id)
+        pin = pin_in(idempotency_key, *call) if idempotency_key else ""
         names = [name async for name in self._names(agent, timeout_s) if _id_in(name) == question_id]
         if len(names) > 1:
             raise Invalid(
@@ -206,10 +218,15 @@ class Questions:
             raise _not_found(question_id)
         question, is_answered = await self._read(self._agent(names[0]), question_id)
         log = self._agent(owned(names[0], question.agent))
-        value = check_answer(question, answer)
-        if not is_answered:
-            with suppress(Conflict):
-                await log.append(ops.set(f"/{_ANSWER}", value), cause=cause, expected_seq=1, timeout_s=timeout_s)
+        asked = digest_of(question.to_json())  # It includes the time, so it differs if the question is asked again.
+        pinned, _, key = pin.partition(".")
+        if pin and pinned != asked:  # The nodes forgot the key with the log of the question that was meant.
+            raise _not_found(question_id)
+        answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
+        if pin or not is_answered:
+            key = self._calls.key(key)
+            with suppress(Conflict), if_undecided(_REPEAT_ANSWER, idempotency_key=pinned_key(f"{asked}.{key}", *call)):
+                await log.append(answering, cause=cause, expected_seq=1, idempotency_key=key, timeout_s=timeout_s)
                 return
             await self._read(log, question_id)  # raises if it has ended meanwhile
         raise Conflict(
@@ -256,6 +273,16 @@ class Questions:
                     await log.delete()
                     count += 1
         return count
+
+    async def withdraw_one(self, agent: str, question_id: str, idempotency_key: str | None) -> None:
+        """End the question with an id. See `Client.withdraw`."""
+        if idempotency_key:  # The nodes remember the keys of deletions, also if the log is gone or has begun again.
+            with suppress(NotFound):
+                await self._agent(question_log(agent, question_id)).delete(idempotency_key=idempotency_key)
+                return
+        elif await self.withdraw(agent, question_id=question_id):
+            return
+        raise NotFound(f"agent {agent!r} has no question with the id {question_id!r}", reason=Reason.QUESTION_NOT_FOUND)
 
     async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
         await self._store(question)

@@ -1,14 +1,11 @@
-"""Register and read the JSON Schemas of a namespace: `client.schemas`.
-
-A registration needs no idempotency key, since registering the newest version again returns that version.
-"""
+"""Register and read the JSON Schemas of a namespace: `client.schemas`."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
 from typing import Final, Literal, TypeAlias
 
-from tallystick._model.json import JSON, JSONLike, encode
+from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency, DecidedMutation, Revision
 from tallystick._model.schemas import (
     Compatibility,
@@ -22,7 +19,9 @@ from tallystick._model.schemas import (
 )
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
-from tallystick.errors import Invalid
+from tallystick.errors import Conflict, Denied, Invalid, NotFound, Unavailable, Undecided
+from tallystick.history.diff import same
+from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.schemas.bulk_migration import CONCURRENCY, MAX_CONCURRENCY, BulkMigration
 from tallystick.schemas.migration_results import MigrationReport, OnProgress
 from tallystick.schemas.pydantic_models import Model, document_of
@@ -30,6 +29,9 @@ from tallystick.schemas.upcasters import UpcasterChain
 from tallystick.v1 import schema_pb2
 
 PAGE: Final = 200
+
+_NEVER_NEXT: Final = (1 << 31) - 1
+"""The highest version that nodes accept in a request. No subject reaches it."""
 
 AnySchema: TypeAlias = Mapping[str, JSONLike] | type[Model]
 """A JSON Schema (2020-12), or a Pydantic model."""
@@ -57,6 +59,7 @@ class Schemas:
         *,
         version: int = 0,
         compatibility: AnyCompatibility = Compatibility.BACKWARD,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Schema:
         """Register the next version of a schema, for events of a kind or for states of agents.
@@ -72,29 +75,38 @@ class Schemas:
             version: number of the new version; 0: the next one, or the newest if the schema is unchanged.
             compatibility: `"backward"` refuses a schema unless all values of the previous version are valid; `"none"`
                 does not, for changes with a migration.
+            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns the version
+                that the first call registered, also if others were registered since.
 
         Raises:
-            Invalid: `SCHEMA_INCOMPATIBLE`, the metadata have the path and the rule; or it is no JSON Schema.
+            Invalid: `SCHEMA_INCOMPATIBLE`, the metadata have the path and the rule; or it is no JSON Schema; or the
+                key is not one that `Undecided` has named for this call.
             Conflict: `SCHEMA_CONFLICT`, the next version has another number.
             QuotaExceeded: the namespace has too many schemas.
         """
+        parsed = Subject.parse(subject)
         request = schema_pb2.RegisterSchemaRequest(
             namespace=self._namespace,
-            subject=subject_message(Subject.parse(subject)),
+            subject=subject_message(parsed),
             version=_version(version),
             document=encode(document_of(schema)),
             compatibility=_number(compatibility),
             actor=self._actor,
         )
-        with if_undecided(
-            "Repeat the call. Unless it names a `version`, look at `get` first: if another program has registered a "
-            "schema meanwhile, this one would become a further version."
-        ):
-            answer = await self._calls.write(
-                lambda node: node.schemas.RegisterSchema, request, key="", timeout_s=timeout_s
-            )
-        self._calls.session.saw(answer.schema.revision)
-        return schema_of(answer.schema, replayed=answer.replayed)
+        call = ("register", self._namespace, str(parsed), version, decode(request.document), request.compatibility)
+        if idempotency_key:
+            request.version = int(pin_in(idempotency_key, *call))
+        elif not version:
+            request.version = await self._version_for(parsed, request, timeout_s)
+        with if_undecided(WITH_PINNED_KEY, idempotency_key=pinned_key(str(request.version), *call)):
+            while True:  # It ends, since a namespace has a limited number of versions.
+                try:
+                    return await self._register(request, timeout_s)
+                except Conflict as error:
+                    if version or request.version > int(error.metadata.get("newest", 0)):
+                        raise
+                # Another program took this number. An earlier attempt may have the next one, so none is skipped.
+                request.version += 1
 
     async def check(
         self,
@@ -252,6 +264,30 @@ class Schemas:
             return mutation.payload
         version = mutation.mutation.schema_version or await self._newest_at(chain, mutation.revision, timeout_s)
         return mutation.payload if version >= chain.version else chain.bring(mutation.payload, version)
+
+    async def _register(self, request: schema_pb2.RegisterSchemaRequest, timeout_s: float | None) -> Schema:
+        answer = await self._calls.write(lambda node: node.schemas.RegisterSchema, request, key="", timeout_s=timeout_s)
+        self._calls.session.saw(answer.schema.revision)
+        return schema_of(answer.schema, replayed=answer.replayed)
+
+    async def _version_for(
+        self, subject: Subject, request: schema_pb2.RegisterSchemaRequest, timeout_s: float | None
+    ) -> int:
+        """Return the number that a schema would get now: that of the newest version if it is equal, else the next."""
+        try:
+            newest = await self.get(subject, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
+        except NotFound:
+            return 1
+        except Denied:  # The right to register does not include reading, but a refusal names the newest version too.
+            request.version = _NEVER_NEXT
+        else:
+            return newest.version if same(newest.document, decode(request.document)) else newest.version + 1
+        try:
+            return (await self._register(request, timeout_s)).version
+        except Conflict as error:
+            return int(error.metadata["newest"]) + 1
+        except Undecided as error:  # This request cannot have registered anything.
+            raise Unavailable(f"the newest version of {str(subject)!r} could not be read") from error
 
     async def _newest_at(self, chain: UpcasterChain, revision: Revision, timeout_s: float | None) -> int:
         """Return the newest version that was registered before a revision; 0: none."""

@@ -32,7 +32,7 @@ from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
 from tallystick.branches import fork_team
 from tallystick.errors import Invalid, NotFound, Reason, Refused
-from tallystick.history.earlier_attempt import KeyedWrite
+from tallystick.history.earlier_attempt import WITH_PINNED_KEY, KeyedWrite, pin_in, pinned_key
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.teams.deletion import delete_team
@@ -134,23 +134,33 @@ class Team:
         """Yield the namespace's checkpoints, oldest first, without their agents. `timeout_s` limits each page."""
         return self._checkpoints(consistency or self._consistency, timeout_s)
 
-    async def delete_checkpoint(self, name: str, *, timeout_s: float | None = None) -> Revision:
+    async def delete_checkpoint(
+        self, name: str, *, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Revision:
         """Delete a checkpoint, so that retention may remove its states. The agents do not change.
+
+        Args:
+            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns the first
+                result, and keeps a later checkpoint of the same name.
 
         Raises:
             NotFound: there is no such checkpoint.
+            Invalid: the key is not one that `Undecided` has named for this call.
         """
-        cut = await self.get_checkpoint(name, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
+        check_text(checkpoint=name)
+        call = ("delete_checkpoint", self._namespace, name)
+        if idempotency_key:
+            taken = Revision.parse(pin_in(idempotency_key, *call))
+        else:
+            found = await self.get_checkpoint(name, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
+            taken = found.revision
         request = team_pb2.DeleteTeamCheckpointRequest(
             namespace=self._namespace,
             name=name,
-            taken=convert.revision_message(cut.revision),  # a retry must not delete a newer checkpoint of that name
+            taken=convert.revision_message(taken),  # a retry must not delete a newer checkpoint of that name
             actor=self._actor,
         )
-        with if_undecided(
-            "Repeat the call, unless the name may have been used again since. It raises `NotFound` if the first call "
-            "has deleted the checkpoint."
-        ):
+        with if_undecided(WITH_PINNED_KEY, idempotency_key=pinned_key(str(taken), *call)):
             answer = await self._calls.write(
                 lambda node: node.teams.DeleteTeamCheckpoint, request, key="", timeout_s=timeout_s
             )
