@@ -7,7 +7,7 @@ do: keys that were set and deleted, and elements that were inserted and removed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -52,10 +52,15 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class EditChanges:
-    """What one update changed: as steps to make again, and as changes to read."""
+    """What one update changed: as steps to make again, and as changes to read.
+
+    Attributes:
+        is_known: False if the update builds on items that the document lacks, so that it had no effect there.
+    """
 
     steps: tuple[Step, ...] = ()
     changes: tuple[Change, ...] = ()
+    is_known: bool = True
 
 
 def document_of(updates: Iterable[bytes], types: Mapping[str, type[SharedType]] | None = None) -> Document:
@@ -105,7 +110,9 @@ def changes_of_updates(
         for update in updates:
             with convert_panics():
                 doc.apply_update(update)
-            found.append(recorder.take())
+            first = first_id(update)
+            is_known = first is None or read_state_vector(doc.get_state()).get(first[0], 0) > first[1]
+            found.append(replace(recorder.take(), is_known=is_known))
     finally:
         for name, subscription in subscriptions.items():
             roots[name].unobserve(subscription)

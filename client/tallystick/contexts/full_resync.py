@@ -137,10 +137,7 @@ def _after_move(state: ReplicaState, move: EpochMove, kept: StoredReplica, conte
     )
     roots, logged = state.roots(), {row.id for row in kept.rows}
     lacking = {row_id for row in rows for row_id in range(row.first_id or row.id, row.id + 1)}
-    before = content_with(
-        kept.base,
-        [row.update for row in kept.rows if not (row.is_local and (row.id in lacking or row.id > move.last_id))],
-    )
+    before = content_with(kept.base, [row.update for row in kept.rows if not (row.is_local and row.id in lacking)])
     in_base = {row.id for row in kept.pending} - logged
     edits = _only_described(before, [row for row in rows if row.id in in_base], roots, error)
     edits += _pending(before, [row for row in rows if row.id not in in_base], roots)
@@ -166,7 +163,7 @@ def _only_described(content: bytes, rows: Sequence[Row], roots: Roots, error: Ta
     """Return edits that are part of a document already, to be handed back. What they deleted is no longer known."""
     before = without_insertions(content, [row.update for row in rows]) if rows else b""
     edits = _pending(before, rows, roots)
-    return [PendingEdit(edit.row, EditChanges((), edit.changes.changes), error) for edit in edits]
+    return [PendingEdit(edit.row, EditChanges((), edit.changes.changes), error, was_merged=True) for edit in edits]
 
 
 def _decide(edits: Sequence[PendingEdit], reapplier: Reapplier, otherwise: TallystickError) -> None:

@@ -53,6 +53,7 @@ class PendingEdit:
         error: why it is handed back; None while it may be made again.
         may_be_stored: a node may have accepted it, so making it again could double it.
         actions: make it in the new document; filled in by `Reapplier`.
+        was_merged: the stored document contains it already, so `changes` may lack its deletions.
     """
 
     row: Row
@@ -60,6 +61,7 @@ class PendingEdit:
     error: TallystickError | None = None
     may_be_stored: bool = False
     actions: Sequence[Action] = ()
+    was_merged: bool = False
 
 
 class Roots(NamedTuple):
@@ -96,7 +98,7 @@ class Reapplier:
         steps = edit.changes.steps
         error = edit.error or next(filter(None, map(self._clash, steps)), None)
         planned = [self._plan(step) for step in steps] if error is None else []
-        if error is not None or None in planned:
+        if error is not None or None in planned or not edit.changes.is_known:
             edit.error = error or otherwise
             for step in steps:
                 self._record_refused(step)

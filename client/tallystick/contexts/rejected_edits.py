@@ -26,7 +26,8 @@ class Refusal:
         error: reason of the refusal.
         update: the edit in Yjs's update format v1.
         changes: what the edit changed, as `Context.changes` reports it, with the positions that its author saw. A
-            removal from a list or text has the removed content in `old`.
+            removal from a list or text has the removed content in `old`. If `error.metadata` has `deletions`, the
+            replica no longer knows all that the edit deleted.
         may_be_stored: the edit was sent before, to a node that may have stored it. Look at the content before you make
             the edit again.
 

@@ -23,7 +23,7 @@ from tallystick.contexts.store import AckLevel, Row, Store, StoredReplica
 from tallystick.contexts.typed_document import convert_panics
 from tallystick.contexts.unsent_edits import UnsentEdits
 from tallystick.contexts.views.root import kinds_in, set_all_root_types
-from tallystick.errors import Corrupt, Overloaded, TallystickError
+from tallystick.errors import Corrupt, Overloaded, TallystickError, error_for
 
 
 class ReplicaState:
@@ -112,7 +112,8 @@ class ReplicaState:
         Raises:
             Corrupt: the content can't be applied; nothing has changed.
         """
-        changes = self.replica.replace(writer, (content, *(row.update for row in self.outbox.rows if row.id < from_id)))
+        staying = [row.update for row in self.outbox.rows if row.id < from_id]
+        changes = self.replica.replace(writer, (content, *staying))
         self.outbox.pop_from(from_id)
         if not len(self.outbox):
             self.outbox.done(self.outbox.made_id)
@@ -120,7 +121,7 @@ class ReplicaState:
             self.refusals.reset()
         self.guid, self.epoch, self.schema = guid, epoch, schema
         self.move = None
-        self._store.begin(guid, epoch, schema, self.replica.doc.get_update(), self.outbox.rows)
+        self._store.begin(guid, epoch, schema, self.replica.doc.get_update() if staying else content, self.outbox.rows)
         return changes
 
     def reapply(self, edits: Sequence[PendingEdit], resent: Sequence[Row], changes: Sequence[Change]) -> None:
@@ -152,9 +153,8 @@ class ReplicaState:
         for edit in edits:
             if edit.error is not None:
                 row, found = edit.row, edit.changes.changes
-                self.refusals.add(
-                    Refusal(edit.error, row.cause, row.time_unix_ms, row.update, found, edit.may_be_stored)
-                )
+                error = _noting_deletions(edit.error, row.update) if edit.was_merged else edit.error
+                self.refusals.add(Refusal(error, row.cause, row.time_unix_ms, row.update, found, edit.may_be_stored))
         self.notify_waiters()
 
     def _make_again(self, edit: PendingEdit) -> TallystickError | None:
@@ -237,6 +237,7 @@ class ReplicaState:
         with suppress(Corrupt):  # then the program gets only the update
             before = without_insertions(self.replica.doc.get_update(), [row.update])
             changes = changes_of_updates(before, [row.update], self.roots().types)[0].changes
+        error = _noting_deletions(error, row.update)
         self.refusals.add(Refusal(error, row.cause, row.time_unix_ms, row.update, changes, row.id <= self.sent_id))
         self.notify_waiters()
 
@@ -362,3 +363,11 @@ class ReplicaState:
             self._held_changes += changes
         elif changes:
             self._on_changes(changes)
+
+
+def _noting_deletions(error: TallystickError, update: bytes) -> TallystickError:
+    """Return the error for an edit that the document had merged already, so that what it deleted is gone."""
+    if update.endswith(b"\x00"):  # an update ends with its deletions, and no deleted range has the length 0
+        return error
+    message = f"{error.message}. The edit also deleted or replaced content, which its `changes` may not show"
+    return error_for(error.reason, message, {**error.metadata, "deletions": "unknown"})

@@ -12,6 +12,8 @@ import pytest
 
 from tallystick import Client, Conflict, Reason
 from tallystick.contexts import Context, Refusal
+from tallystick.contexts.full_resync import FullResync
+from tallystick.contexts.receive import UpdateReceiver
 from tallystick.contexts.sqlite_store import SqliteStore
 from tallystick.testing import SimCluster
 from tallystick_node.cli.connection import Connection
@@ -222,6 +224,65 @@ def test_a_store_keeps_what_was_handed_back_until_it_is_forgotten(tmp_path: Path
                 plan.forget_refused()
             async with anns.context("plan", store=path) as plan:
                 assert (plan.refused, plan.to_json()) == ([], {"notes": "zero one three"})
+
+    play(scenario)
+
+
+def test_a_refusal_says_that_deletions_are_missing_once_the_store_has_merged_its_edit() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect(name="ann") as anns, cluster.connect() as office, anns.context("plan") as plan:
+            plan.text("notes").append("one two")
+            await plan.flush()
+            with cluster.partitioned(["ann"], ["a"]):
+                await cluster.sleep(30)
+                for cause in ("delete", "insert"):
+                    with plan.transaction(cause=cause):
+                        plan.text("notes").set("one" if cause == "delete" else "one three")
+                plan._state._store.squash(plan.doc.get_update())
+                await shrink(office, times=2)
+            deleted, inserted = await handed_back(plan)
+            assert deleted.error.metadata["deletions"] == "unknown"
+            assert "also deleted" in deleted.error.message
+            assert isinstance(deleted.error, Conflict)
+            assert "deletions" not in inserted.error.metadata
+            assert [change.new for change in inserted.changes] == [" three"]
+
+    play(scenario)
+
+
+def test_pending_edits_are_converted_if_a_compaction_comes_before_the_document_is_fetched_again() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect(name="ann") as anns, cluster.connect() as office, anns.context("plan") as plan:
+            plan.text("notes").append("one three")
+            await plan.flush()
+            with cluster.partitioned(["ann"], ["a"]):
+                await cluster.sleep(30)
+                plan.text("notes").insert(4, "two ")
+                plan._link.status.exchange = FullResync()  # as after an update that pycrdt could not apply
+                await shrink(office)
+            assert await handed_back(plan) == ()
+            assert plan.to_json() == await content(office) == {"notes": "one two three"}
+
+    play(scenario)
+
+
+def test_an_edit_that_is_made_while_the_new_generation_is_fetched_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client, client.context("plan") as plan:
+            plan.text("notes").append("one")
+            await plan.flush()
+            read_whole = UpdateReceiver._read_whole
+
+            async def edit_meanwhile(receiver: UpdateReceiver) -> object:
+                monkeypatch.undo()
+                plan.text("notes").append(" two")
+                return await read_whole(receiver)
+
+            monkeypatch.setattr(UpdateReceiver, "_read_whole", edit_meanwhile)
+            await shrink(client)
+            await cluster.sleep(1)
+            assert await handed_back(plan) == ()
+            assert plan.to_json() == await content(client) == {"notes": "one two"}
 
     play(scenario)
 

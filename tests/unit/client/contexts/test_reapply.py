@@ -142,6 +142,18 @@ def test_a_nested_type_is_edited_only_in_a_root_that_nobody_changed(*, is_change
     assert (there.to_py(), len(back)) == (([{"n": 0}, {"n": 1}], 1) if is_changed else ([{"n": 2}], 0))
 
 
+def test_an_edit_that_builds_on_unknown_items_is_handed_back_and_not_dropped() -> None:
+    author = Desk(WRITER)
+    text = author.doc.get("notes", type=pycrdt.Text)
+    for word in ("one", " two"):
+        with author.transaction():
+            text += word
+    roots, row, empty = Roots(types_of(author.doc), {}), row_of(author.made[-1]), b"\x00\x00"
+    edit = PendingEdit(row, changes_of_updates(empty, [row.update], roots.types)[0])
+    Reapplier(empty, empty, roots).decide(edit, error := Conflict("no place"))
+    assert edit.error is error
+
+
 def test_formatting_is_handed_back() -> None:
     ann = Desk()
     ann.views.text("t").append("plain")

@@ -6,9 +6,10 @@ from contextlib import closing
 
 import pytest
 
+from tallystick.errors import Corrupt
 from tallystick.peer.v1 import maintenance_pb2
 from tallystick.worker.v1 import worker_pb2
-from tallystick_node.contexts.documents import epochs, kept_aside, seal
+from tallystick_node.contexts.documents import epochs, kept_aside, late_updates, seal
 from tests.unit.contexts.documents.helpers import FIRST, FRESH, PLAN, Asker, Replica, context_id, merge_request
 
 
@@ -29,10 +30,10 @@ def node_in(folder):
     node.desk.close()
 
 
-def compact(voter, *others):
-    rebuild = worker_pb2.Rebuild(id=context_id(), may_renumber=True, is_exact=True)
+def compact(voter, *others, epoch=1):
+    rebuild = worker_pb2.Rebuild(id=context_id(epoch=epoch), may_renumber=True, is_exact=True)
     base = voter.rest(voter.ask(worker_pb2.Request(rebuild=rebuild)).data)
-    start = worker_pb2.StartEpoch(id=context_id(epoch=2), base=base, writer=FRESH, node_id="here")
+    start = worker_pb2.StartEpoch(id=context_id(epoch=epoch + 1), base=base, writer=FRESH, node_id="here")
     return [node.ask(worker_pb2.Request(start_epoch=start)).done.kept_aside for node in (voter, *others)]
 
 
@@ -42,8 +43,8 @@ def own(node, update, writer=FIRST):
     node.ask(request)
 
 
-def late(node, update, writer=FIRST):
-    request = merge_request(update, epoch=2, carry_over=True, writer=writer)
+def late(node, update, writer=FIRST, epoch=2):
+    request = merge_request(update, epoch=epoch, carry_over=True, writer=writer)
     request.merge.exactly_from_epoch = 1
     return node.ask(request).merged
 
@@ -69,6 +70,51 @@ def test_a_document_that_was_copied_takes_no_late_edit_but_knows_its_own(voter, 
     assert late(voter, edit).is_unconverted
     assert json.loads(voter.json(epoch=2)) == {"tasks": {"early": 1}}
     assert voter.merge(edit, epoch=2, carry_over=True).is_novel  # as from an older client
+    assert late(voter, replica.set("later", 1)).is_unconverted, "the older client's converter is not exact"
+
+
+def test_an_edit_that_missed_two_compactions_is_not_converted(voter):
+    voter.merge(Replica(FIRST + 1).set("early", 1), writer=FIRST + 1)
+    compact(voter)
+    compact(voter, epoch=2)
+
+    assert late(voter, Replica().set("late", 1), epoch=3).is_unconverted
+    assert json.loads(voter.json(epoch=3)) == {"tasks": {"early": 1}}
+
+
+def test_more_late_edits_than_a_node_converts_are_left_to_their_author(voter, monkeypatch):
+    monkeypatch.setattr(late_updates, "CARRIED_UPDATES", 2)
+    voter.merge(Replica(FIRST + 1).set("early", 1), writer=FIRST + 1)
+    compact(voter)
+    replica = Replica()
+
+    assert [late(voter, replica.set(key, 1)).is_unconverted for key in "abc"] == [False, False, True]
+
+
+def test_an_edit_that_pycrdt_cannot_describe_is_kept_aside_as_it_is(voter, learner, monkeypatch):
+    def fail(*_):
+        raise Corrupt("pycrdt panicked")
+
+    monkeypatch.setattr(kept_aside, "changes_of_updates", fail)
+    voter.merge(Replica(FIRST + 1).set("early", 1), writer=FIRST + 1)
+    own(learner, edit := Replica().set("only here", 1))
+
+    assert compact(voter, learner) == [0, 1]
+    assert aside(learner) == [["", "set", None, edit.hex()]]
+
+
+def test_a_trim_deletes_the_stored_updates_and_all_states_but_the_last(voter):
+    replica = Replica()
+    for number in range(2):
+        voter.merge(replica.set("k", number))
+        maintenance(voter, trim=True)
+    database = voter.desk._database
+    life = database.document(PLAN).life
+
+    assert list(database.entries(life, 0, 2)) == []
+    assert database.state(life, 1) is None
+    voter.reopen()
+    assert json.loads(voter.json()) == {"tasks": {"k": 1}}
 
 
 def test_an_edit_that_builds_on_a_late_edit_of_another_writer_is_kept_aside(voter, learner):
