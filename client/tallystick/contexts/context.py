@@ -33,8 +33,6 @@ from tallystick.contexts.stored_context import (
     RestoreNotReceived,
     SnapshotReader,
     StoredContext,
-    at_message,
-    new_restore_key,
 )
 from tallystick.contexts.subscribers import ChangeOrLagged, Subscribers
 from tallystick.contexts.sync_link import DocumentSource, SyncLink
@@ -98,7 +96,6 @@ class Context:
         )
         self._link = SyncLink(calls, contexts, writers, origin, self._state, store)
         self._delivery = Delivery(self.name, self._state, store, self._link.status, self._link.seek_majority)
-        self._writer_ids = writers
         self._stored = StoredContext(calls, contexts, writers, origin.ref, actor=origin.actor)
         self._past = SnapshotReader(calls, origin.ref)
         self._presence = ReplicaPresence(
@@ -386,20 +383,29 @@ class Context:
         agent: str = "",
         checkpoint: str = "",
         branch: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Version:
         """Save the current document, with all local edits, as a permanent named version.
 
         Args:
             agent: agent whose checkpoint the version belongs to, with `checkpoint`.
+            idempotency_key: if the version was saved with this key, the call returns it, even after further edits.
 
         Raises:
             AlreadyExists: another state has this name.
             Unavailable: local edits did not reach a majority in time.
+            Undecided: the version may have been saved: repeat the call with `metadata["idempotency_key"]`.
         """
         cursor = await self.flush(timeout_s=timeout_s)
         return await self._stored.save_version(
-            name, after=cursor, agent=agent, checkpoint=checkpoint, branch=branch, timeout_s=timeout_s
+            name,
+            after=cursor,
+            agent=agent,
+            checkpoint=checkpoint,
+            branch=branch,
+            idempotency_key=idempotency_key,
+            timeout_s=timeout_s,
         )
 
     async def restore(
@@ -418,8 +424,7 @@ class Context:
             Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
         await self.flush(timeout_s=timeout_s)
-        key = idempotency_key or await new_restore_key(self._writer_ids, at_message(at), timeout_s)
-        changed, cursor = await self._stored.restore(at, cause=cause, idempotency_key=key, timeout_s=timeout_s)
+        changed, cursor, key = await self._stored._restore(at, cause, idempotency_key, timeout_s)  # noqa: SLF001
         try:
             async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):
                 await self._state.until_received(cursor.state_vector)

@@ -6,8 +6,9 @@ import asyncio
 import hashlib
 import re
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import nullcontext
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 
 import grpc
 
@@ -48,6 +49,16 @@ from tallystick.v1 import common_pb2, context_pb2
 
 FOLLOW_S: Final = 0.3
 """Pause between requests for new edits in `history(follow=True)`."""
+
+# Advice after `Undecided` while some nodes are too old for idempotency keys.
+_SAVE_WITHOUT_KEY: Final = (
+    "Repeat the call as it is. If the first call saved the version and the document was edited since, it raises "
+    "`AlreadyExists`; `versions` shows who saved it and when."
+)
+_COMPACT_WITHOUT_KEY: Final = (
+    "Look at the `epoch` of `describe_context` first: if it has risen, the context was compacted, and a repetition "
+    "would compact it again."
+)
 
 At = int | datetime | str
 """An earlier state: a number of a node's update log, a time, or the name of a version."""
@@ -219,12 +230,17 @@ class StoredContext:
         checkpoint: str = "",
         branch: str = "",
         after: Cursor | None = None,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Version:
         """Save the answering node's current document as a permanent named version.
 
+        Args:
+            idempotency_key: if the version was saved with this key, the call returns it, even after further edits.
+
         Raises:
             AlreadyExists: another state has this name.
+            Undecided: the version may have been saved: repeat the call with `metadata["idempotency_key"]`.
         """
         check_text(version=name, agent=agent, branch=branch, checkpoint=checkpoint)
         request = context_pb2.SaveVersionRequest(context=self._ref, name=name, actor=self._actor, checkpoint=checkpoint)
@@ -232,12 +248,10 @@ class StoredContext:
             request.agent.CopyFrom(common_pb2.AgentRef(namespace=self._ref.namespace, agent=agent, branch=branch))
         if after is not None:
             request.after.CopyFrom(after.message())
-        with if_undecided(
-            "Repeat the call as it is. If the first call saved the version and the document was edited since, it "
-            "raises `AlreadyExists`; `versions` shows who saved it and when."
-        ):
+        request.idempotency_key = key = await self._contexts.key(self.name, idempotency_key, timeout_s)
+        with nullcontext() if key else if_undecided(_SAVE_WITHOUT_KEY):
             answer = await self._calls.write(
-                lambda node: node.contexts.SaveVersion, request, key="", timeout_s=timeout_s
+                lambda node: node.contexts.SaveVersion, request, key=key, timeout_s=timeout_s
             )
         self._calls.session.saw(answer.version.revision)
         return version(answer.version)
@@ -251,27 +265,50 @@ class StoredContext:
 
         Args:
             idempotency_key: if one of the last 32 restores that changed the document had this key and this `at`, the
-                call changes nothing and returns True.
+                call changes nothing and returns True. Otherwise every node must answer, since any of them may be the
+                only one that has such a restore.
 
         Raises:
             NotFound: that state is not stored.
-            Unavailable: no majority answers; nothing was restored.
+            Unavailable: no majority answers, or with a key not every node; this call restored nothing.
             Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
+        changed, cursor, _ = await self._restore(at, cause, idempotency_key, timeout_s)
+        return changed, cursor
+
+    async def _restore(
+        self, at: At, cause: str, given: str | None, timeout_s: float | None
+    ) -> tuple[bool, Cursor, str]:
+        """Do the same as `restore`, and also return the idempotency key."""
         check_text(cause=cause)
-        point = at_message(at)
-        key = idempotency_key or await new_restore_key(self._writers, point, timeout_s)
+        point = _at_message(at)
+        if given:
+            key = await self._contexts.key(self.name, given, timeout_s)
+        else:
+            key = await _new_restore_key(self._writers, point, timeout_s)
         request = context_pb2.RestoreContextRequest(
             context=self._ref, at=point, writer=writer_of(key, point), actor=self._actor, cause=cause or "restore"
         )
+        request.may_repeat = bool(given)
+
+        def method(node: Endpoint) -> Any:
+            async def send(message: context_pb2.RestoreContextRequest, **options: Any) -> object:
+                try:
+                    return await node.contexts.RestoreContext(message, **options)
+                except grpc.aio.AioRpcError as rpc:  # the next attempt may go to another node
+                    request.may_repeat |= failure_of(rpc, writes=True, endpoint=node.address).maybe_applied
+                    raise
+
+            return send
+
         answer = await self._calls.write(
-            lambda node: node.contexts.RestoreContext,
+            method,
             request,
             key=key,
             timeout_s=timeout_s,
             to_leader=not isinstance(at, int),  # numbers are those of the node that returned the history
         )
-        return answer.changed, Cursor.of(answer.cursor)
+        return answer.changed, Cursor.of(answer.cursor), key
 
     async def trim(self, *, timeout_s: float | None = None) -> Sequence[NodeTrim]:
         """Drop the document's stored history on every node, and return what that did on each.
@@ -293,23 +330,25 @@ class StoredContext:
         )
         return [node_trim(message) for message in answer.nodes]
 
-    async def compact(self, *, timeout_s: float | None = None) -> Compaction:
+    async def compact(self, *, idempotency_key: str | None = None, timeout_s: float | None = None) -> Compaction:
         """Rebuild the document as a new generation (`epoch`), without its history, deleted keys and writer ids.
 
         Edits wait until it is done. An edit that was made before and arrives afterwards may be handed back to its
         author, so prefer `trim` unless a quota is reached or deleted keys must go.
 
+        Args:
+            idempotency_key: if one of the last 8 compactions had this key, the call returns its epoch and sizes.
+
         Raises:
             QuotaExceeded: the content is too large for the replicated log.
             Unavailable: the voters' documents are not identical yet, or there is no majority.
+            Undecided: the context may have been compacted: repeat the call with `metadata["idempotency_key"]`.
         """
         request = context_pb2.CompactContextRequest(context=self._ref, actor=self._actor)
-        with if_undecided(
-            "Look at the `epoch` of `describe_context` first: if it has risen, the context was compacted, and a "
-            "repetition would compact it again."
-        ):
+        request.idempotency_key = key = await self._contexts.key(self.name, idempotency_key, timeout_s)
+        with nullcontext() if key else if_undecided(_COMPACT_WITHOUT_KEY):
             answer = await self._calls.write(
-                lambda node: node.contexts.CompactContext, request, key="", timeout_s=timeout_s
+                lambda node: node.contexts.CompactContext, request, key=key, timeout_s=timeout_s
             )
         self._calls.session.saw(answer.info.revision)
         self._calls.contexts_session.saw(answer.info.revision)
@@ -405,7 +444,7 @@ class SnapshotReader:
     def _request(self, at: At | None, after: Cursor | None, *, as_json: bool) -> context_pb2.PullRequest:
         request = context_pb2.PullRequest(context=self._ref, as_json=as_json)
         if at is not None:
-            request.at.CopyFrom(at_message(at))
+            request.at.CopyFrom(_at_message(at))
         if after is not None:
             request.after.CopyFrom(after.message())
         return request
@@ -452,7 +491,7 @@ class SnapshotReader:
         return bytes(data)
 
 
-def at_message(at: At) -> context_pb2.At:
+def _at_message(at: At) -> context_pb2.At:
     """Return the message for an earlier state.
 
     Raises:
@@ -477,7 +516,7 @@ class RestoreNotReceived(Undecided, Unavailable):
     """A restore was made, but has not reached the replica. Programs catch it as either of its bases."""
 
 
-async def new_restore_key(writers: WriterIdClient, at: context_pb2.At, timeout_s: float | None) -> str:
+async def _new_restore_key(writers: WriterIdClient, at: context_pb2.At, timeout_s: float | None) -> str:
     """Return a key for a new restore. Raises `Unavailable` if no majority answers."""
     try:
         writer = await writers.take(timeout_s=timeout_s)

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 
-from tallystick import Client, Unavailable, Undecided
+from tallystick import AlreadyExists, Client, Unavailable, Undecided
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.testing import SimCluster
+from tallystick_node.consensus.replica import Replica
 from tallystick_node.contexts.documents import restore
+from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
+from tallystick_node.contexts.services import epoch_compaction
+from tallystick_node.versions import Since
 from tests.simulated.harness.lost_answers import lost_answer
 
 pytestmark = pytest.mark.slow
@@ -39,7 +45,7 @@ def test_a_repeated_restore_keeps_later_edits_and_restores(own_key: str | None) 
             assert await plan.restore("c")
             assert await plan.restore("b", idempotency_key=key), "with another `at`, it is a new restore"
             plan.map("m")["later"] = 1
-            assert await plan.restore("a", idempotency_key=key)
+            assert await plan.restore("a", idempotency_key=key, timeout_s=2)
             assert (await stored.restore("a", idempotency_key=key))[0]
             assert plan.to_json() == await stored.to_json() == {"m": {"k": "b", "later": 1}}
 
@@ -116,11 +122,9 @@ def test_the_advice_names_no_key_that_the_call_does_not_take() -> None:
         async with client.context("work") as work:
             calls: dict[str, Callable[[], Awaitable[object]]] = {
                 "Append": lambda: work.board("tasks").claim("t1"),
-                "SaveVersion": lambda: work.save_version("a"),
                 "PutPayload": lambda: client.payloads.put(b"x"),
                 "AcquireLease": client.agent("a").lease().__aenter__,
                 "BeginTurn": client.agent("b").turn().__aenter__,
-                "CompactContext": client.stored_context("work").compact,
             }
             for request, call in calls.items():
                 error = await lost_answer(client, request, call())
@@ -128,3 +132,121 @@ def test_the_advice_names_no_key_that_the_call_does_not_take() -> None:
                 assert error.__notes__ == [error.advice]
 
     run(scenario)
+
+
+@pytest.mark.parametrize("own_key", [None, "save-1"])
+def test_a_repeated_saving_returns_the_first_version(own_key: str | None) -> None:
+    async def scenario(client: Client) -> None:
+        stored = client.stored_context("plan")
+        async with client.context("plan") as plan:
+            plan.map("m")["k"] = 1
+            error = await lost_answer(client, "SaveVersion", plan.save_version("a", idempotency_key=own_key))
+            key = error.metadata["idempotency_key"]
+            assert "key" in error.advice
+            (first,) = [each async for each in stored.versions()]
+            plan.map("m")["k"] = 2
+            assert await plan.save_version("a", idempotency_key=key) == first
+            assert await plan.show("a") == {"m": {"k": 1}}
+            for other in (None, "save-2"):
+                with pytest.raises(AlreadyExists):
+                    await plan.save_version("a", idempotency_key=other)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("own_key", [None, "shrink-1"])
+def test_a_repeated_compaction_returns_the_first_result(own_key: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(epoch_compaction, "KEPT_RECEIPTS", 3)
+
+    async def scenario(client: Client) -> None:
+        stored = client.stored_context("plan")
+        async with client.context("plan") as plan:
+            plan.map("m")["k"] = "receipts of compactions: " + "0" * 32 + "/9/9/9;"
+        error = await lost_answer(client, "CompactContext", stored.compact(idempotency_key=own_key))
+        key = error.metadata["idempotency_key"]
+        assert (await stored.compact(idempotency_key=key)).info.epoch == 2
+        second = await stored.compact(idempotency_key="second")
+        assert await stored.compact(idempotency_key="second") == second
+        assert (await stored.compact()).info.epoch == 4
+        again = await stored.compact(idempotency_key="second")
+        assert again == replace(second, info=again.info)
+        assert (again.info.epoch, (await stored.compact(idempotency_key=key)).info.epoch) == (3, 2)
+        assert (await stored.compact()).info.epoch == 5
+        assert (await stored.compact(idempotency_key=key)).info.epoch == 6, "only the last keys are remembered"
+
+    run(scenario)
+
+
+def test_keys_are_refused_until_all_nodes_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Replica, "version", Since.RENUMBERING)
+
+    async def scenario(client: Client) -> None:
+        await client.create_context("plan")
+        stored = client.stored_context("plan")
+        calls: dict[str, Callable[..., Awaitable[object]]] = {
+            "SaveVersion": partial(stored.save_version, "a"),
+            "CompactContext": stored.compact,
+        }
+        for request, call in calls.items():
+            assert "key" not in (await lost_answer(client, request, call())).advice
+        for call in (*calls.values(), partial(stored.restore, "a")):
+            with pytest.raises(Unavailable, match="once all nodes are upgraded"):
+                await call(idempotency_key="mine")
+
+    run(scenario)
+
+
+async def text_to_restore(client: Client) -> None:
+    """Save the text "once" as the version "a", and delete it. A second restore beside the first would double it."""
+    async with client.context("plan") as plan:
+        plan.text("notes").append("once")
+        await plan.save_version("a")
+        plan.text("notes").set("")
+        await plan.flush()
+
+
+def test_a_restore_is_not_repeated_at_a_node_that_lacks_it() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        first, second = cluster.others(await cluster.wait_for_leader())
+        async with cluster.connect(nodes=[first]) as there, cluster.connect(nodes=[second]) as here:
+            await text_to_restore(there)
+            await cluster.sleep(1)
+            with patch.object(OutgoingQueue, "push"):
+                with pytest.raises(Undecided):
+                    await there.stored_context("plan").restore("a", idempotency_key="back", timeout_s=0.5)
+                assert await here.stored_context("plan").to_json() != {"notes": "once"}
+            assert (await here.stored_context("plan").restore("a", idempotency_key="back"))[0]
+            await cluster.sleep(3)
+            assert await here.stored_context("plan").to_json() == {"notes": "once"}
+
+    with SimCluster(nodes=3, seed=1, contexts=True) as cluster:
+        cluster.run(scenario)
+
+
+def test_a_restore_waits_for_a_node_that_may_have_made_it() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        leader = await cluster.wait_for_leader()
+        async with cluster.connect() as client:
+            stored = client.stored_context("plan")
+            await text_to_restore(client)
+            await cluster.sleep(1)
+
+            def cut_off(*_: object) -> None:
+                cluster.partition([leader], cluster.others(leader))
+
+            with patch.object(OutgoingQueue, "push", cut_off), pytest.raises(Undecided) as raised:
+                await stored.restore("a", timeout_s=10)  # its retries reach the next leader
+            key = raised.value.metadata["idempotency_key"]
+            async with cluster.connect(nodes=cluster.others(leader)) as other:
+                with pytest.raises(Unavailable, match=f"may be stored on {leader}"):
+                    await other.stored_context("plan").restore("a", idempotency_key=key, timeout_s=2)
+            cluster.heal()
+            assert (await stored.restore("a", idempotency_key=key, timeout_s=60))[0]
+            await cluster.sleep(3)
+            assert await stored.to_json() == {"notes": "once"}
+            cluster.partition([leader], cluster.others(leader))
+            assert (await stored.restore("a", idempotency_key=key, timeout_s=60))[0], "a known key needs a majority"
+            assert not (await stored.restore("a", timeout_s=60))[0], "and so does a restore without a key"
+
+    with SimCluster(nodes=3, seed=1, contexts=True) as cluster:
+        cluster.run(scenario)

@@ -53,12 +53,13 @@ class Epochs:
         self._merger = merger
         self._late = late
 
-    def rebuild(self, document: ContextId, *, may_renumber: bool, is_exact: bool) -> bytes:
+    def rebuild(self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str = "") -> bytes:
         """Return the content as one new update of writer 1.
 
         Args:
             may_renumber: every node converts late updates by `Renumbering` if the base says so.
             is_exact: every node keeps aside what it cannot convert exactly if the base says so.
+            receipts: a text to store in the base, in place of that of the previous one.
 
         Raises:
             Conflict, Unavailable: as `DocumentCache.open`.
@@ -68,7 +69,7 @@ class Epochs:
         loaded = self._cache.open(document)
         check_readable(loaded.crdt)
         made, digest = (_renumber(loaded.crdt) if may_renumber else None) or _copy(loaded.crdt)
-        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest, is_exact=is_exact)
+        call_pycrdt(mark, made, loaded.vector, loaded.crdt.deletes(), digest, is_exact=is_exact, receipts=receipts)
         base = made.encode()
         made.close()
         return base

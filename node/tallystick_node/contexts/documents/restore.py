@@ -82,6 +82,8 @@ class Restorer:
             if str(restore.writer) in _requests(marks):
                 merged = worker_pb2.Merged(number=loaded.row.number, state_vector=loaded.crdt.state_vector())
                 return worker_pb2.Done(changed=True, merged=merged)
+            if restore.only_looks_up:
+                return worker_pb2.Done()
             edit.writer = self._draw_writer(loaded)
         else:
             edit.writer = restore.writer

@@ -33,6 +33,7 @@ _VECTOR: Final = "sealed"
 _DELETES: Final = "sealed_deletes"
 _RENUMBERING: Final = "sealed_ids"
 _DELETES_DIGEST: Final = "sealed_deletes_digest"
+_RECEIPTS: Final = "compactions"
 """Keys in the reserved root."""
 
 
@@ -78,7 +79,13 @@ class SplitDocument(NamedTuple):
 
 
 def mark(
-    crdt: Crdt, vector: Mapping[int, int], deletes: Deletes, renumbering: bytes | None, *, is_exact: bool = False
+    crdt: Crdt,
+    vector: Mapping[int, int],
+    deletes: Deletes,
+    renumbering: bytes | None,
+    *,
+    is_exact: bool = False,
+    receipts: str = "",
 ) -> None:
     """Record the seal in a base, in place of the previous one. May raise any exception of pycrdt."""
     marks: Map[object] = crdt.doc.get(RESERVED_ROOT, type=Map)
@@ -93,6 +100,8 @@ def mark(
             marks[key] = value
         elif key in marks:
             del marks[key]
+    if receipts:
+        marks[_RECEIPTS] = receipts
 
 
 def sealed_of(base: bytes) -> Sealed:

@@ -275,7 +275,9 @@ class DocumentStore:
 
     def _rebuild(self, request: worker_pb2.Request) -> worker_pb2.Response:
         asked = request.rebuild
-        base = self._epochs.rebuild(ContextId.of(asked.id), may_renumber=asked.may_renumber, is_exact=asked.is_exact)
+        base = self._epochs.rebuild(
+            ContextId.of(asked.id), may_renumber=asked.may_renumber, is_exact=asked.is_exact, receipts=asked.receipts
+        )
         return worker_pb2.Response(data=self._outgoing.first(base))
 
     def _stage(self, request: worker_pb2.Request) -> worker_pb2.Response:

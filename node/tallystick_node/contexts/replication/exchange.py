@@ -36,6 +36,9 @@ from tallystick_node.peers.refusals import describe
 from tallystick_node.peers.servicer import PeerServicer
 from tallystick_node.peers.tcp import TCPDialler
 
+_DIFFS: Final = 2
+"""Diffs to wait for, since the first one may have been on its way before it was asked for."""
+
 
 class _Peer:
     """State kept for another member."""
@@ -155,6 +158,27 @@ class ContextExchange:
             raise Unavailable(f"node {node_id} is not a known member", reason=Reason.UNREACHABLE)
         return await peer.compare(request)
 
+    async def fetch_document(self, document: ContextId, within_s: float) -> list[str]:
+        """Fetch the edits of a document that any member has now. Return the members of which that was not possible."""
+        request = peer_pb2.CompareContextsRequest(guid=document.guid)
+        ours = (await self.compare_own(request)).documents
+
+        async def fetch_from(peer_id: str) -> bool:
+            try:
+                async with asyncio.timeout(within_s):
+                    theirs = (await self.compare(peer_id, request)).documents
+                    if theirs and theirs[0].id.epoch != document.epoch:
+                        return False
+                    for _ in range(_DIFFS if theirs and theirs != ours else 0):
+                        await self.coverage.next_diff(peer_id, document)
+            except (TimeoutError, TallystickError):
+                return False
+            return True
+
+        peer_ids = sorted(self._peers)
+        fetched = await asyncio.gather(*map(fetch_from, peer_ids))
+        return [peer_id for peer_id, is_fetched in zip(peer_ids, fetched, strict=True) if not is_fetched]
+
     # Maintenance.
 
     async def maintenance(
@@ -241,9 +265,6 @@ class ContextExchange:
         if stream is not None:
             stream.ask(document)
         return stream is not None
-
-
-_DIFFS: Final = 2
 
 
 async def fetch_edits(

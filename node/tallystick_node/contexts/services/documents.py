@@ -11,12 +11,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import zlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from tallystick.errors import Conflict, Corrupt, Invalid, NotFound, Reason, Unavailable, Undecided
+from tallystick.errors import AlreadyExists, Conflict, Corrupt, Invalid, NotFound, Reason, Unavailable, Undecided
 from tallystick.peer.v1 import peer_pb2
+from tallystick.peer.v1.maintenance_pb2 import VersionKey
 from tallystick.v1 import context_pb2
 from tallystick.worker.v1 import worker_pb2
 from tallystick_node.contexts.hub.hub import DocumentHub
@@ -26,7 +27,7 @@ from tallystick_node.contexts.limits import DOCUMENT_BYTES
 from tallystick_node.contexts.services.presence_stream import PresenceStream
 from tallystick_node.contexts.services.queries import DocumentQueries, ResponsePart, split_response
 from tallystick_node.contexts.services.reconciler import ContextReconciler
-from tallystick_node.contexts.services.registry import ContextRegistry, NewVersion, check_writer
+from tallystick_node.contexts.services.registry import ContextRegistry, NewVersion, check_writer, key_digest
 from tallystick_node.contexts.services.stream_limits import ActiveWriterIds, Connections
 from tallystick_node.contexts.services.sync_stream import InfoOf, MakeHeader, Responses, SyncStream
 from tallystick_node.contexts.services.update_pipeline import StreamDependencies
@@ -61,7 +62,12 @@ class DocumentService:
 
     Args:
         version: returns the newest peer version that every member reads.
+
+    Attributes:
+        fetch_from_members: is `ContextExchange.fetch_document` once the replication exists.
     """
+
+    fetch_from_members: Callable[[ContextId, float], Awaitable[list[str]]]
 
     def __init__(self, registry: ContextRegistry, hub: DocumentHub, version: Callable[[], int]) -> None:
         self._registry = registry
@@ -84,6 +90,10 @@ class DocumentService:
     def is_upgraded(self) -> bool:
         """Return whether every member accepts drawn writer ids, subdocuments, and new roots of a schema."""
         return self._version() >= Since.DRAWN_WRITER_IDS
+
+    def takes_keys(self) -> bool:
+        """Return whether every member recognizes repeated compactions, restores and savings of versions."""
+        return self._version() >= Since.CONTEXT_MAINTENANCE
 
     async def run(self) -> None:
         """Forward committed changes of contexts to the document worker until cancelled."""
@@ -327,7 +337,8 @@ class DocumentService:
         Raises:
             NotFound: the requested point is not retained.
             Invalid: FOREIGN_WRITER, the writer id is not the caller's.
-            Unavailable: CONTEXT_SEALED, WORKER_DOWN, CONTEXT_DAMAGED, or no majority answers.
+            Unavailable: CONTEXT_SEALED, WORKER_DOWN, CONTEXT_DAMAGED, or no majority answers. BEHIND, the request
+                may be a repetition, and a member that may have the first restore does not answer.
             Undecided: the edit was made, but did not reach a majority in time.
         """
         ref = request.context
@@ -350,7 +361,17 @@ class DocumentService:
         else:
             restore.at.CopyFrom(request.at)
         document = ContextId(record.guid, record.epoch)
+        unanswered: list[str] = []
+        if request.may_repeat and restore.draws_writer:
+            unanswered = await self.fetch_from_members(document, caller.timeout_s / 2)
+            restore.only_looks_up = bool(unanswered)
         done = await self._hub.restore(document, restore)
+        if unanswered and not done.changed:
+            raise Unavailable(
+                f"an earlier restore with this idempotency key may be stored on {', '.join(unanswered)}, which did not "
+                "answer: try again when all nodes are in reach, or check the content and restore without a key",
+                reason=Reason.BEHIND,
+            )
         try:
             async with asyncio.timeout(caller.timeout_s):
                 await self._hub.reached_quorum(document, done.merged.number, done.merged.log)
@@ -361,7 +382,7 @@ class DocumentService:
     # Versions: content from the document, stored in the replicated log.
 
     async def save_version(self, request: context_pb2.SaveVersionRequest, caller: Caller) -> VersionRecord:
-        """Save the current content as a permanent named version.
+        """Save the current content as a permanent named version, or return the one that this request saved before.
 
         Raises:
             Refused: AlreadyExists, NotFound, Conflict (EPOCH_CONFLICT), Invalid (TOO_LARGE).
@@ -370,15 +391,33 @@ class DocumentService:
         """
         record = await self.find(request.context, caller.timeout_s)
         check_name("name", request.name)
+        digest = key_digest(request.idempotency_key) if request.idempotency_key and self.takes_keys() else b""
+        if (earlier := self._saved_with(record, request.name, digest)) is not None:
+            return earlier
         await self._reach(record, request.after, caller.timeout_s)
         content, cursor = await self.whole(ContextId(record.guid, record.epoch))
+        stored_cursor = cursor.SerializeToString() + VersionKey(key_digest=digest).SerializeToString()
         compressed = await asyncio.to_thread(zlib.compress, content)
         ref = request.agent
         target = Target(ref.namespace, ref.agent, ref.branch or MAIN) if request.HasField("agent") else None
-        version = NewVersion(request.name, cursor.SerializeToString(), compressed, target, request.checkpoint)
-        return await self._registry.save_version(
-            record.guid, record.epoch, version, actor=caller.actor, timeout_s=caller.timeout_s
-        )
+        version = NewVersion(request.name, stored_cursor, compressed, target, request.checkpoint)
+        try:
+            return await self._registry.save_version(
+                record.guid, record.epoch, version, actor=caller.actor, timeout_s=caller.timeout_s
+            )
+        except AlreadyExists:  # this node may have applied the first request only now
+            if (earlier := self._saved_with(record, request.name, digest)) is None:
+                raise
+            return earlier
+
+    def _saved_with(self, record: ContextRecord, name: str, digest: bytes) -> VersionRecord | None:
+        """Return the version of this name if it was saved with the idempotency key of this digest."""
+        if digest:
+            with contextlib.suppress(NotFound):
+                version, _ = self._registry.version(record, name)
+                if VersionKey.FromString(version.cursor).key_digest == digest:
+                    return version
+        return None
 
     # Presence.
 

@@ -9,6 +9,8 @@
 - If the compacting node fails, the leader makes the document writable again (`StaleSealTask`), by its own clock.
 - A node whose copy has edits beyond the new base, such as a learner or one that was offline, carries them over itself,
   or keeps them aside.
+- The base has the receipts of the last compactions. It is part of the replicated log, so every node recognizes a
+  repeated request by its idempotency key.
 """
 
 from __future__ import annotations
@@ -16,9 +18,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 from collections.abc import AsyncGenerator, Callable
-from dataclasses import dataclass
-from typing import Final, Protocol
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, Protocol
 
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, QuotaExceeded, Reason, TallystickError, Unavailable
@@ -27,8 +30,9 @@ from tallystick_node.access.active_rules import RECHECK
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BASE_BYTES
-from tallystick_node.contexts.services.registry import ContextRegistry
+from tallystick_node.contexts.services.registry import ContextRegistry, key_digest
 from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord
+from tallystick_node.services.replicated_log import Consistency, ReadOptions
 from tallystick_node.versions import Since
 
 log = logging.getLogger(__name__)
@@ -37,6 +41,10 @@ EQUAL_S: Final = 10.0
 """Time in which all voters must reach the same content."""
 SEALED_S: Final = 30.0
 """Time after which the leader makes a read-only document writable again."""
+KEPT_RECEIPTS: Final = 8
+"""Number of compactions of a document whose repetition is recognized."""
+_RECEIPTS_PREFIX: Final = "receipts of compactions:"
+_RECEIPT: Final = re.compile(rb" ([0-9a-f]{32})/([0-9]{1,20})/([0-9]{1,20})/([0-9]{1,20})")
 _LOOK_EVERY_S: Final = 0.2
 _WATCH_EVERY_S: Final = 3.0
 _DECIDE_S: Final = 5.0
@@ -50,7 +58,9 @@ class Documents(Protocol):
         """Return the encoded size of a document. Raises as `DocumentWorker.ask`."""
         ...
 
-    def rebuilt(self, document: ContextId, *, may_renumber: bool, is_exact: bool) -> AsyncGenerator[bytes, None]:
+    def rebuilt(
+        self, document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
+    ) -> AsyncGenerator[bytes, None]:
         """Yield the content as a new update of writer 1, in parts. Raises as `DocumentWorker.ask`."""
         ...
 
@@ -62,6 +72,27 @@ class Compacted:
     record: ContextRecord
     bytes_before: int
     bytes_after: int
+
+
+class _Receipt(NamedTuple):
+    """The result of a compaction, under the digest of its key. `bytes_after` is 0 in the base that it made."""
+
+    key_digest: str
+    epoch: int
+    bytes_before: int
+    bytes_after: int
+
+
+def _read_receipts(base: bytes) -> list[_Receipt]:
+    """Return the receipts in a base, newest first."""
+    # Only the worker may decode a document. Yjs stores a string as plain UTF-8, and this one after all content.
+    _, found, rest = base.rpartition(_RECEIPTS_PREFIX.encode())
+    matches = _RECEIPT.findall(rest.partition(b";")[0])[:KEPT_RECEIPTS] if found else []
+    return [_Receipt(key.decode(), int(epoch), int(old), int(new) or len(base)) for key, epoch, old, new in matches]
+
+
+def _format_receipts(receipts: list[_Receipt]) -> str:
+    return _RECEIPTS_PREFIX + "".join(" " + "/".join(map(str, each)) for each in receipts[:KEPT_RECEIPTS]) + ";"
 
 
 class EpochCompaction:
@@ -89,8 +120,8 @@ class EpochCompaction:
         self._version = version
         self._equal_s = equal_s
 
-    async def compact(self, record: ContextRecord, *, actor: str, timeout_s: float) -> Compacted:
-        """Start the next epoch of a document.
+    async def compact(self, record: ContextRecord, *, actor: str, timeout_s: float, key: str = "") -> Compacted:
+        """Start the next epoch of a document, unless a recent compaction had this idempotency key.
 
         Raises:
             QuotaExceeded: CONTEXT_QUOTA, the content exceeds the maximum for a new epoch.
@@ -99,6 +130,28 @@ class EpochCompaction:
                 still differs; or no majority.
             Undecided: the outcome is unknown; retry.
         """
+        if not key or self._version() < Since.CONTEXT_MAINTENANCE:
+            return await self._compact(record, actor, timeout_s, digest="")
+        digest = key_digest(key).hex()
+        newest = ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s)
+        record = await self._registry.describe(record.namespace, record.name, newest)
+        if (earlier := self._earlier_result(record.guid, digest)) is not None:
+            return earlier
+        try:
+            return await self._compact(record, actor, timeout_s, digest)
+        except Conflict:  # another compaction has ended meanwhile, which may be an earlier attempt of this one
+            if (earlier := self._earlier_result(record.guid, digest)) is None:
+                raise
+            return earlier
+
+    def _earlier_result(self, guid: bytes, digest: str) -> Compacted | None:
+        record = self._registry.info_by_guid(guid)
+        for receipt in _read_receipts(self._registry.base(guid)):
+            if record is not None and receipt.key_digest == digest:
+                return Compacted(replace(record, epoch=receipt.epoch), receipt.bytes_before, receipt.bytes_after)
+        return None
+
+    async def _compact(self, record: ContextRecord, actor: str, timeout_s: float, digest: str) -> Compacted:
         document = ContextId(record.guid, record.epoch)
         if record.is_sealed:
             raise Unavailable(
@@ -114,7 +167,9 @@ class EpochCompaction:
         begun: ContextRecord | None = None
         try:
             await self._until_equal(sealed, min(self._equal_s, timeout_s))
-            base = await self._rebuilt(document)
+            receipts = [_Receipt(digest, record.epoch + 1, bytes_before, 0)] if digest else []
+            receipts += _read_receipts(self._registry.base(record.guid))
+            base = await self._rebuilt(document, _format_receipts(receipts) if receipts else "")
             begun = await self._registry.start_epoch(
                 record.guid, record.epoch + 1, sealed.seal, base, actor=actor, timeout_s=timeout_s
             )
@@ -164,12 +219,15 @@ class EpochCompaction:
             return f"node {voter} has not applied the start of the new epoch"
         return tuple((held.id.epoch, held.digest, held.content_digest) for held in reply.documents)
 
-    async def _rebuilt(self, document: ContextId) -> bytes:
+    async def _rebuilt(self, document: ContextId, receipts: str) -> bytes:
         pieces: list[bytes] = []
         size_bytes = 0
         version = self._version()
         rebuilt = self._documents.rebuilt(
-            document, may_renumber=version >= Since.RENUMBERING, is_exact=version >= Since.EXACT_CONVERSION
+            document,
+            may_renumber=version >= Since.RENUMBERING,
+            is_exact=version >= Since.EXACT_CONVERSION,
+            receipts=receipts,
         )
         async with contextlib.aclosing(rebuilt) as parts:
             async for part in parts:

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -332,6 +333,11 @@ class ContextRegistry:
             if isinstance(event, ContextEvent):
                 for listener in self._listeners:
                     listener.context_decided(event)
+
+
+def key_digest(idempotency_key: str) -> bytes:
+    """Return the 16 bytes that are stored in place of an idempotency key."""
+    return hashlib.sha256(idempotency_key.encode()).digest()[:16]
 
 
 async def check_writer(registry: ContextRegistry, writer: int, namespace: str, actor: str, timeout_s: float) -> None:

@@ -66,6 +66,9 @@ class Decided:
         left = sorted(guid for guid in self.records if guid > after_guid)
         return Page([self.records[guid] for guid in left[:2]], len(left) > 2)
 
+    def base(self, _guid: bytes) -> bytes:
+        return b""
+
     async def seal(self, guid: bytes, epoch: int, *, actor: str, timeout_s: float) -> ContextRecord:
         del actor, timeout_s
         assert self.records[guid].epoch == epoch
@@ -131,7 +134,10 @@ class OwnDocuments:
     async def size_bytes(self, document: ContextId) -> int:
         return 1000 // document.epoch
 
-    async def rebuilt(self, _document: ContextId, *, may_renumber: bool, is_exact: bool) -> AsyncGenerator[bytes, None]:
+    async def rebuilt(
+        self, _document: ContextId, *, may_renumber: bool, is_exact: bool, receipts: str
+    ) -> AsyncGenerator[bytes, None]:
+        assert not receipts
         self.may_renumber, self.is_exact = may_renumber, is_exact
         for part in self.parts:
             yield part
