@@ -29,8 +29,7 @@ from tallystick_node.backups.restore import check
 from tallystick_node.cli.backup_places import find_repository
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.keys.file_keys import with_store_keys
-from tallystick_node.cli.keys.options import key_options
+from tallystick_node.cli.key_options import key_options, with_store_keys
 from tallystick_node.cli.output import clock, size, write_json
 from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import read_duration

@@ -20,8 +20,7 @@ from tallystick.errors import Unavailable
 from tallystick.v1.maintenance_pb2 import CompactFilesRequest, CompactFilesResponse
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode
-from tallystick_node.cli.keys.file_keys import with_store_keys
-from tallystick_node.cli.keys.options import key_options
+from tallystick_node.cli.key_options import key_options, with_store_keys
 from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import duration, read_duration

@@ -21,6 +21,7 @@ from tallystick.schemas import SchemaKnowledge
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.python_objects import load_upcasters
 
+MAIN: Final = "main"
 ACTOR: Final = "cli"
 """Default author of writes."""
 
@@ -144,6 +145,9 @@ def completer(
 
 complete_agent: Final = completer(lambda client, prefix: (info.name async for info in client.agents(prefix=prefix)))
 AGENT: Final = click.argument("name", metavar="AGENT", shell_complete=complete_agent)
+branch_option: Final = click.option(
+    "--branch", default=MAIN, show_default=True, metavar="NAME", help="Branch of the agent."
+)
 
 _OPTIONS: Final = (
     click.option(

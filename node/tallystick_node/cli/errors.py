@@ -104,8 +104,8 @@ def _code_of(error: TallystickError) -> ExitCode:
 class Group(click.Group):
     """A command group that raises expected exceptions of its commands as `CliError`."""
 
-    def add_plain_name(self, name: str, command: click.Command) -> None:
-        """Add a second name for a command. Both stay."""
+    def add_alias(self, name: str, command: click.Command) -> None:
+        """Add a second name for a command, such as the one that an earlier release gave it."""
         self.add_command(copy.copy(command), name)
 
     def invoke(self, ctx: click.Context) -> object:

@@ -9,8 +9,7 @@ import click
 
 from tallystick import LeaseChange, LeaseInfo
 from tallystick_node.cli import json_records
-from tallystick_node.cli.branches import branch_option
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.output import cell, console, table, time_cell, write_json
 

@@ -1,4 +1,4 @@
-"""`tallystick member list | add | promote | remove | replace | lead`: manages cluster members and leadership."""
+"""`tallystick member list | add | promote | remove | replace | transfer-leadership`: the members of a cluster."""
 
 from __future__ import annotations
 
@@ -11,13 +11,30 @@ import click
 
 import tallystick
 from tallystick import AlreadyExists, MemberInfo, NoLeader, Unavailable
+from tallystick._util.printable import one_line
 from tallystick.errors import Reason
 from tallystick_node.cli.connection import Connection, completer, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
-from tallystick_node.cli.member_encryption import check_encryption
 from tallystick_node.cli.output import cell, console, table, write_json
 
 _COLUMNS: Final = ("node", "role", "votes", "clients", "peers", "lag", "connected")
+_WITHIN = click.option(
+    "--within", "within_s", type=click.FloatRange(1, 86_400), default=600.0, show_default=True,
+    metavar="SECONDS", help="Timeout of --wait. The node then stays a learner.",
+)  # fmt: skip
+_NO_MAJORITY: Final = (
+    "Start nodes until a majority of the voters runs. In a cluster of two, start the lost node "
+    "too: on an empty data folder it copies everything from the other."
+)
+CAUGHT_UP_ENTRIES: Final = 64
+"""Lag up to which a member counts as caught up, in log entries. The leader decides whether it may be promoted."""
+_POLL_S: Final = 0.5
+JOINING: Final = "check that it runs and was started with --join"
+REPLACED: Final = "start it; if its data folder is damaged, move the folder away first"
+"""Advice for a learner that is not connected."""
+_ASK_ENCRYPTION_S: Final = 3.0
+_NOT_ENCRYPTED: Final = ("off", "waits_for_upgrade", "waits_for_restart")
+_ENCRYPTION_ADVICE: Final = "Restart it with encryption_key and recovery_key."
 
 
 @click.group(cls=Group)
@@ -63,14 +80,6 @@ async def _complete(client: tallystick.Client, _prefix: str) -> AsyncIterator[st
 
 
 _NODE_ID = click.argument("node_id", metavar="NODE", shell_complete=_complete)
-_WITHIN = click.option(
-    "--within", "within_s", type=click.FloatRange(1, 86_400), default=600.0, show_default=True,
-    metavar="SECONDS", help="Timeout of --wait. The node then stays a learner.",
-)  # fmt: skip
-_NO_MAJORITY: Final = (
-    "Start nodes until a majority of the voters runs. In a cluster of two, start the lost node "
-    "too: on an empty data folder it copies everything from the other."
-)
 
 
 @member.command()
@@ -106,7 +115,7 @@ async def _add(
     connection: Connection, node_id: str, endpoints: tuple[str, str], *, wait: bool, learner: bool, within_s: float
 ) -> None:
     async with connection.open() as client:
-        await check_encryption(connection, client, node_id, endpoints[0])
+        await _check_encryption(connection, client, node_id, endpoints[0])
         members = await client.members.add(node_id, client_endpoint=endpoints[0], peer_endpoint=endpoints[1])
         if wait:
             report = progress_printer(node_id)
@@ -187,7 +196,7 @@ async def _replace(connection: Connection, node_id: str, *, yes: bool, learner: 
                 return
             check_majority(members, node_id)
         if endpoint := next((one.client_endpoint for one in members if one.node_id == node_id), ""):
-            await check_encryption(connection, client, node_id, endpoint)
+            await _check_encryption(connection, client, node_id, endpoint)
         await client.members.replace(node_id)
         members = await wait_caught_up(
             client,
@@ -231,12 +240,12 @@ def check_majority(members: Sequence[MemberInfo], node_id: str) -> None:
     "--from", "from_id", metavar="NODE", shell_complete=_complete, help="Do nothing unless this node is the leader."
 )
 @connection_options
-def lead(connection: Connection, node_id: str | None, from_id: str | None) -> None:
+def transfer_leadership(connection: Connection, node_id: str | None, from_id: str | None) -> None:
     """Transfer leadership to another voter. Without NODE, the voter with the newest log is chosen."""
-    asyncio.run(_lead(connection, node_id, from_id))
+    asyncio.run(_transfer_leadership(connection, node_id, from_id))
 
 
-async def _lead(connection: Connection, node_id: str | None, from_id: str | None) -> None:
+async def _transfer_leadership(connection: Connection, node_id: str | None, from_id: str | None) -> None:
     async with connection.open() as client:
         leader = from_id and next(one.node_id for one in await client.members.list() if one.is_leader)
         if leader == from_id:
@@ -247,17 +256,7 @@ async def _lead(connection: Connection, node_id: str | None, from_id: str | None
         click.echo(f"{leader} is the leader")
 
 
-member.add_plain_name("transfer-leadership", lead)
-
-CAUGHT_UP_ENTRIES: Final = 64
-"""Lag up to which a member counts as caught up, in log entries. The leader decides whether it may be promoted."""
-
-_POLL_S: Final = 0.5
-
-
-JOINING: Final = "check that it runs and was started with --join"
-REPLACED: Final = "start it; if its data folder is damaged, move the folder away first"
-"""Advice for a learner that is not connected."""
+member.add_alias("lead", transfer_leadership)
 
 
 async def wait_caught_up(
@@ -334,3 +333,42 @@ def progress_printer(node_id: str) -> Callable[[str], None]:
         last_line = text
 
     return report
+
+
+async def _check_encryption(connection: Connection, client: tallystick.Client, node_id: str, endpoint: str) -> None:
+    """Warn if other members are encrypted, and the node at this client endpoint is not, or cannot be asked.
+
+    Raises:
+        CliError: it is not encrypted, and a member has `require_encryption`.
+    """
+    ask_s = min(connection.timeout_s, _ASK_ENCRYPTION_S)
+    answers = [one.status for one in await client.statuses(timeout_s=ask_s) if one.status is not None]
+    encrypted = [answer for answer in answers if answer.node_id != node_id and answer.encryption not in _NOT_ENCRYPTED]
+    if not encrypted:
+        return
+    is_required = any(answer.requires_encryption for answer in encrypted)
+    effect = "gets no data because of require_encryption" if is_required else "stores and backs up plain data"
+    state = next((answer.encryption for answer in answers if answer.node_id == node_id), None)
+    state = state or await _encryption_at(connection, endpoint, ask_s)
+    if state is None:
+        _warn_of_encryption(
+            f"{node_id} does not say whether it is encrypted, as other members are. Without a key it {effect}."
+        )
+    elif state in _NOT_ENCRYPTED and is_required:
+        raise CliError(
+            f"{node_id} is not encrypted, and the cluster has require_encryption", ExitCode.REFUSED, _ENCRYPTION_ADVICE
+        )
+    elif state in _NOT_ENCRYPTED:
+        _warn_of_encryption(f"other members are encrypted, but {node_id} is not: it {effect}. {_ENCRYPTION_ADVICE}")
+
+
+async def _encryption_at(connection: Connection, endpoint: str, timeout_s: float) -> str | None:
+    try:
+        async with connection.open_node(endpoint) as node:
+            return (await node.status(timeout_s=timeout_s)).encryption
+    except tallystick.TallystickError:
+        return None
+
+
+def _warn_of_encryption(text: str) -> None:
+    click.echo(one_line(f"Warning: {text}"), err=True)

@@ -6,29 +6,34 @@ import dataclasses
 import os
 import shlex
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import click
 
 from tallystick import Revision
+from tallystick._encryption.store_keys import KEY_VARIABLE, RECOVERY_VARIABLE
 from tallystick._util.printable import printable
 from tallystick_node.access.rules import Mode
 from tallystick_node.backups.access import KeptAccess
+from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError, restore_keys
 from tallystick_node.backups.restore import Restored, RestoreId
 from tallystick_node.backups.restore import restore as restore_folder
 from tallystick_node.cli.backup_places import open_source
 from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.key_options import recovery_key, store_key, with_store_keys
 from tallystick_node.cli.output import pluralize, write_json
-from tallystick_node.cli.restore_keys import KeyOptions
-from tallystick_node.cli.restored_access import show_access
 from tallystick_node.cli.serve import setting_options
-from tallystick_node.cli.storage_access import storage_exit_code
-from tallystick_node.cli.store_folder import new_restore_id, restore_store, stopped_data
+from tallystick_node.cli.storage_access import master_key, storage_exit_code
+from tallystick_node.cli.store_folder import new_restore_id, restore_store, show_access, stopped_data
 from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS
 from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Member, Members
+from tallystick_node.storage.encryption.errors import NoKeyError, WrongKeyError
+from tallystick_node.storage.encryption.master_keys import MasterKey
+from tallystick_node.storage.encryption.recovery_key import read_public_half
 from tallystick_node.storage.errors import StorageError
 
 _OWN_SETTINGS: Final = frozenset(
@@ -111,7 +116,7 @@ def restore(
     if keep_tokens and store is not None:
         raise CliError("a store in a folder has no access rules and no tokens", ExitCode.USAGE, "Remove --keep-tokens.")
     given = {name: value for name, value in flags.items() if value is not None and value != ()}
-    keys = KeyOptions(backup_key, backup_recovery_key, decrypt)
+    keys = _KeyOptions(backup_key, backup_recovery_key, decrypt)
     with open_source(backup) as (location, path), stopped_data(path) as source:
         if store is not None:
             _restore_store(source, store, given, keys, as_json=as_json)
@@ -124,7 +129,7 @@ def restore(
                 _show_next(location, restored, config, {**given, "config": config_file}, options)
 
 
-def _restore_store(source: Path, store: Path, given: Mapping[str, object], keys: KeyOptions, *, as_json: bool) -> None:
+def _restore_store(source: Path, store: Path, given: Mapping[str, object], keys: _KeyOptions, *, as_json: bool) -> None:
     if given:
         raise CliError("--store takes no settings of a node", ExitCode.USAGE, f"Remove {next(_flags(given))}.")
     try:
@@ -139,7 +144,7 @@ def _restore_store(source: Path, store: Path, given: Mapping[str, object], keys:
 
 
 def _restore_node(
-    source: Path, restore_id: RestoreId | None, config: NodeConfig, keys: KeyOptions, *, keep_tokens: bool
+    source: Path, restore_id: RestoreId | None, config: NodeConfig, keys: _KeyOptions, *, keep_tokens: bool
 ) -> Restored:
     if config.join:
         raise CliError(
@@ -222,3 +227,46 @@ def _flags(given: Mapping[str, object]) -> Iterator[str]:
         elif value is not None:
             for each in value if isinstance(value, tuple) else (value,):
                 yield from (setting.flag, str(each))
+
+
+@dataclass(frozen=True, slots=True)
+class _KeyOptions:
+    """The options of the command. Methods raise `CliError`, `ConfigError` or `StorageError`."""
+
+    backup_key: str | None
+    backup_recovery_key: str | None
+    decrypt: bool
+
+    @property
+    def words(self) -> list[str]:
+        """The options as they are typed."""
+        words = ["--backup-key", self.backup_key] if self.backup_key else []
+        words += ["--backup-recovery-key", self.backup_recovery_key] if self.backup_recovery_key else []
+        return [*words, "--decrypt"] if self.decrypt else words
+
+    def for_node(self, source: Path, config: NodeConfig) -> RestoreKeys:
+        """Open the keys for the restore of a node."""
+        settings = {"encryption_key": config.encryption_key, "encryption_old_key": config.encryption_old_key}
+        own = [master_key(name, location) for name, location in settings.items() if location is not None]
+        recovery = [] if config.recovery_key is None else [read_public_half(config.recovery_key)]
+        return self._open(source, own, [*own[:1], *recovery], "encryption_key")
+
+    def for_store(self, source: Path) -> RestoreKeys:
+        """Open the keys for the restore of a store in a folder."""
+        wrapping = store_key()
+        if wrapping and (recovery := os.environ.get(RECOVERY_VARIABLE)):
+            wrapping.append(read_public_half(Path(recovery)))
+        return self._open(source, [], wrapping, KEY_VARIABLE)
+
+    def _open(self, source: Path, own: list[MasterKey], wrapping: list[MasterKey], setting: str) -> RestoreKeys:
+        if self.decrypt and wrapping:
+            raise CliError(f"--decrypt makes a plain folder, but {setting} is set", ExitCode.USAGE, "Remove one.")
+        given = [master_key("--backup-key", self.backup_key)] if self.backup_key else []
+        given += [recovery_key(self.backup_recovery_key)] if self.backup_recovery_key else []
+        try:
+            return restore_keys(source, with_store_keys([*given, *own]), wrapping, decrypt=self.decrypt)
+        except WouldDecryptError as error:
+            raise CliError(str(error), ExitCode.USAGE, f"Set {setting}, or add --decrypt.") from error
+        except (NoKeyError, WrongKeyError) as error:
+            code = ExitCode.USAGE if isinstance(error, NoKeyError) else ExitCode.REFUSED
+            raise CliError(str(error), code, "Name its key with --backup-key or --backup-recovery-key.") from error

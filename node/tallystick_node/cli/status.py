@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
+import ssl
 import sys
 from collections.abc import Sequence
+from typing import Final
 
 import click
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -14,14 +17,14 @@ from rich.text import Text
 
 import tallystick
 from tallystick import ContextsStatus, EndpointStatus, NodeStatus, Reason, Role
+from tallystick._encryption.pem import load_pem
 from tallystick._folder.files import folder_from
 from tallystick._util.printable import printable
 from tallystick.errors import REASONS, Unavailable
-from tallystick_node.cli.cluster_views import disagreement
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode
 from tallystick_node.cli.output import cell, console, size, table, write_json
-from tallystick_node.cli.tls_check import tls_mismatch
+from tallystick_node.config.parsers import split_address
 from tallystick_node.versions import NEWEST_VERSION
 
 _COLUMNS = (
@@ -46,6 +49,9 @@ _SPLIT_ADVICE = (
     "A write acknowledged by one cluster is missing in the other. Start every node with the "
     "same members and cluster_id, or name only the nodes of one cluster with --endpoints."
 )
+_TLS_CHECK_S: Final = 2.0
+_TLS_REFUSAL_S: Final = 0.5
+"""How long a node may take to refuse a certificate, in seconds."""
 
 
 @click.command()
@@ -66,7 +72,7 @@ async def _once(connection: Connection) -> None:
         found = await _ask(client, connection)
         # There may be an election: a leader without a majority steps down, and a folder's node has just been started.
         is_starting = folder_from(connection.endpoints) is not None and not _leaders(found)
-        if is_starting or disagreement(_answers(found)) is not None:
+        if is_starting or _disagreement(_answers(found)) is not None:
             await asyncio.sleep(_ELECTION_S)
             found = await _ask(client, connection)
     if connection.as_json:
@@ -82,7 +88,7 @@ async def _once(connection: Connection) -> None:
             ExitCode.UNAVAILABLE,
             "Start the nodes that are down: a majority can elect a leader.",
         )
-    if disagreement(_answers(found)) is not None:
+    if _disagreement(_answers(found)) is not None:
         raise CliError("the nodes belong to different clusters", ExitCode.SPLIT, _SPLIT_ADVICE)
 
 
@@ -115,7 +121,7 @@ async def _with_tls_mismatch(one: EndpointStatus, connection: Connection) -> End
     """Add an error with the reason if the node does not answer because of TLS."""
     if one.status is not None or _mismatches([one]) or isinstance(one.error, tallystick.Denied):
         return one
-    why = await tls_mismatch(one.endpoint, connection.tls, has_token=connection.token_file is not None)
+    why = await _tls_mismatch(one.endpoint, connection.tls, has_token=connection.token_file is not None)
     return one if why is None else EndpointStatus(one.endpoint, error=Unavailable(why, metadata={"tls": "mismatch"}))
 
 
@@ -173,7 +179,7 @@ def view(found: Sequence[EndpointStatus]) -> Group:
     if not _leaders(found):
         parts.append(Text("no leader", style="bold red"))
     parts += [Text(printable(each), style="bold red") for each in _mismatches(found)]
-    split = disagreement(answers)
+    split = _disagreement(answers)
     if split is not None:
         parts.append(Text(printable(split), style="bold red"))
     digests = {(answer.applied_index, answer.state_digest) for answer in answers}
@@ -306,3 +312,90 @@ def to_json(one: EndpointStatus) -> dict[str, object]:
         answer["state_digest"] = one.status.state_digest.hex()
     error = None if one.error is None else {"reason": str(one.error.reason), "message": one.error.message}
     return {"endpoint": one.endpoint, "status": answer, "error": error}
+
+
+def _disagreement(answers: Sequence[NodeStatus]) -> str | None:
+    """Return the different clusters or leaders that nodes report, or None if they agree.
+
+    During an election, nodes of one cluster may report two leaders.
+    """
+    views: dict[tuple[str, str, str], list[str]] = {}
+    for answer in answers:
+        views.setdefault((answer.cluster_id, answer.leader_id, answer.leader_endpoint), []).append(answer.node_id)
+    clusters = {cluster_id for cluster_id, *_ in views}
+    leader_ids = {leader_id for _, leader_id, _ in views if leader_id}
+    leader_endpoints = {endpoint for *_, endpoint in views if endpoint}  # a joining node may lack it
+    if max(len(clusters), len(leader_ids), len(leader_endpoints)) < 2:
+        return None
+    lines = [
+        f"{', '.join(nodes)}: cluster {cluster_id}, "
+        + (f"leader {leader_id} at {endpoint}" if leader_id else "no leader")
+        for (cluster_id, leader_id, endpoint), nodes in sorted(views.items())
+        if leader_id or len(clusters) > 1
+    ]
+    return (
+        f"{'the nodes belong to several clusters' if len(clusters) > 1 else 'the cluster has several leaders'} "
+        f"({'; '.join(lines)})"
+    )
+
+
+async def _tls_mismatch(endpoint: str, tls: tallystick.TLS | None, *, has_token: bool = False) -> str | None:
+    """Return why a client with these certificates can't connect, or None if TLS is not the reason.
+
+    In most of these cases gRPC only reports a closed connection. So this module opens another connection to the node.
+    """
+    try:
+        host, port = split_address(endpoint)
+        context = _tls_context(tls)
+        async with asyncio.timeout(_TLS_CHECK_S):
+            refused = await _handshake(host, port, context)
+    except ssl.SSLCertVerificationError as error:
+        return f"{endpoint} has a certificate that --tls-ca does not verify: {error.verify_message}"
+    except ssl.SSLError:  # the node does not use TLS
+        return (
+            None if tls is None else f"{endpoint} does not use TLS: leave out --tls-ca, or give the node certificates"
+        )
+    except (OSError, ValueError, TimeoutError):
+        return None
+    if tls is None:
+        return f"{endpoint} uses TLS: give --tls-ca, --tls-cert and --tls-key"
+    if tls.cert is None and has_token:
+        return (
+            f"{endpoint} requires a client certificate: with a token, use the node's token_address" if refused else None
+        )
+    if tls.cert is None:
+        return f"{endpoint} requires a client certificate: give --tls-cert and --tls-key"
+    return f"{endpoint} rejects the certificate of --tls-cert: {refused}" if refused else None
+
+
+def _tls_context(tls: tallystick.TLS | None) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["h2"])
+    if tls is None:  # only checks whether the node uses TLS; sends no data
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        load_pem(context, tls.ca, tls.cert, tls.key)
+    return context
+
+
+async def _handshake(host: str, port: int, context: ssl.SSLContext) -> str:
+    """Connect, and return why the node closed the connection, or an empty text.
+
+    With TLS 1.3 a node checks the client's certificate after the client has finished its handshake.
+    """
+    reader, writer = await asyncio.open_connection(host, port, ssl=context)
+    try:
+        async with asyncio.timeout(_TLS_REFUSAL_S):
+            return "" if await reader.read(1) else "it closed the connection"
+    except TimeoutError:
+        return ""
+    except ssl.SSLError as error:
+        return (error.reason or str(error)).replace("_", " ").lower()
+    except OSError:
+        return "it closed the connection"
+    finally:
+        writer.close()
+        with contextlib.suppress(OSError, TimeoutError):
+            async with asyncio.timeout(_TLS_REFUSAL_S):
+                await writer.wait_closed()

@@ -10,14 +10,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+import click
+
 from tallystick._folder.files import DATA_NAME, NODE_NAME, data_folder_of, prepare_folder
 from tallystick._folder.lock_file import LockFile, has_clients
-from tallystick_node.backups.access import KeptAccess
+from tallystick._util.printable import one_line
+from tallystick_node.backups.access import KeptAccess, RestoredAccess
 from tallystick_node.backups.keys import RestoreKeys, WouldDecryptError
 from tallystick_node.backups.restore import Restored, RestoreId, restore
 from tallystick_node.cli.child_nodes import LocalNode
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.restored_access import show_access
+from tallystick_node.cli.output import pluralize
 from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.consensus.members import FIRST_GROUP, Member, Members
 from tallystick_node.storage.errors import StorageError
@@ -105,3 +108,20 @@ def restore_store(source: Path, folder: Path, keys: RestoreKeys | None = None) -
         kept=KeptAccess.NOTHING,
         keys=keys,
     )
+
+
+def show_access(access: RestoredAccess | None) -> None:
+    """Print it; nothing for a backup without rules."""
+    if access is None:
+        return
+    if access.mode is None:
+        click.echo("The access rules of the backup were left out: callers have no identity here.")
+        return
+    click.echo(f"The access rules were restored as they were at the time of the backup, in the mode {access.mode}.")
+    if access.tokens_left_out:
+        left_out = pluralize(access.tokens_left_out, "token")
+        click.echo(f"  Left out: {left_out}, since tokens revoked later would work again. --keep-tokens keeps them.")
+    if access.tokens_kept:
+        click.echo(f"  Kept: {pluralize(access.tokens_kept, 'token')}. Tokens that were revoked later work again.")
+    names = one_line(", ".join(access.blocked)) or "nobody"
+    click.echo(f"  Blocked: {names}. Block names that were revoked later with `tallystick access revoke NAME`.")

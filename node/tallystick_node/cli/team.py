@@ -10,9 +10,8 @@ import click
 from tallystick import TeamCheckpoint, Transacted
 from tallystick._util.printable import one_line
 from tallystick_node.cli import json_records
-from tallystick_node.cli.branches import MAIN
 from tallystick_node.cli.confirm import YES, confirm
-from tallystick_node.cli.connection import Connection, complete_agent, connection_options, upcasters_option
+from tallystick_node.cli.connection import MAIN, Connection, complete_agent, connection_options, upcasters_option
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.output import cell, clock, console, table, time_cell, write_json
 

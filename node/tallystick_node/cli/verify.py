@@ -30,8 +30,7 @@ from tallystick_node.backups.keys import source_keys
 from tallystick_node.cli.backup import verify_backup
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import NOBODY, CliError, ExitCode, Group
-from tallystick_node.cli.keys.file_keys import with_store_keys
-from tallystick_node.cli.keys.options import key_options
+from tallystick_node.cli.key_options import key_options, with_store_keys
 from tallystick_node.cli.output import console, pluralize, write_json
 from tallystick_node.cli.store_folder import stopped_data
 from tallystick_node.cli.verify_audit import verify_audit

@@ -30,8 +30,7 @@ from tallystick.history.export_format import LINE_BYTES, ExportedBase, ExportedC
 from tallystick.history.export_reader import ExportReader
 from tallystick_node.cli import signing_keys
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.keys.file_keys import FileKeys, is_encrypted_file
-from tallystick_node.cli.keys.options import key_options
+from tallystick_node.cli.key_options import FileKeys, is_encrypted_file, key_options
 from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.core.editable_state import EditableState
 from tallystick_node.core.json_values import JsonValue, digest_json, json_size, load_json

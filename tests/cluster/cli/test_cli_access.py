@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from tallystick import Denied, Invalid, Reason, ops
 from tallystick_node.access.rules import Grant, Right, Rules
 from tallystick_node.cli import main
-from tallystick_node.cli.access.change import change_rules
+from tallystick_node.cli.access import change_rules
 from tests.cluster.harness.access import ADMIN, AccessCluster, grant
 from tests.cluster.harness.cluster import Cluster
 

@@ -27,7 +27,7 @@ from tallystick import (
     ops,
 )
 from tallystick.testing import SimCluster
-from tallystick_node.cli.causality import compare_points, show_changed
+from tallystick_node.cli.agent.causality import compare_points, show_changed
 from tallystick_node.cli.connection import Connection
 
 BEFORE, AFTER, CONCURRENT = CausalRelation.BEFORE, CausalRelation.AFTER, CausalRelation.CONCURRENT

@@ -9,7 +9,7 @@ import pytest
 
 from tallystick import Invalid, ops
 from tallystick.testing import SimCluster
-from tallystick_node.cli.agent import _show
+from tallystick_node.cli.agent.show import _show
 from tallystick_node.cli.connection import Connection
 from tests.simulated.harness.cli import Simulated
 

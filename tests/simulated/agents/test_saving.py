@@ -11,8 +11,8 @@ import pytest
 
 from tallystick import JSON, Agent, Client, Conflict, Invalid, NotFound, Reason, StaleOwner, ops
 from tallystick.testing import SimCluster
+from tallystick_node.cli.agent.edit import _edit
 from tallystick_node.cli.connection import Connection
-from tallystick_node.cli.edit import _edit
 from tallystick_node.cli.errors import CliError
 from tests.simulated.harness.cli import Simulated
 

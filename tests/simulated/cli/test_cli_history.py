@@ -11,7 +11,7 @@ import pytest
 from tallystick import MergeResult, ops
 from tallystick.history import History
 from tallystick.testing import SimCluster
-from tallystick_node.cli import history
+from tallystick_node.cli.agent import history
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError
 from tests.simulated.harness.cli import Simulated

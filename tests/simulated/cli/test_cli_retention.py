@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from tallystick import CheckpointDeletedEvent, Compacted, RetentionPolicy, Revision, ops
 from tallystick.testing import SimCluster
 from tallystick_node.cli import json_records, main
-from tallystick_node.cli.agent import _line, show_log
-from tallystick_node.cli.checkpoints import set_pin
+from tallystick_node.cli.agent.checkpoints import set_pin
+from tallystick_node.cli.agent.log import _line, show_log
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.retention import run_now, set_policy, show_plan, show_policy

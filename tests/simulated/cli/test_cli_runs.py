@@ -11,10 +11,10 @@ import pytest
 import tallystick
 from tallystick import Activity, ops
 from tallystick._model.step_names import ERROR_CHARS
-from tallystick_node.cli import agent as agent_commands
-from tallystick_node.cli import steps as step_commands
-from tallystick_node.cli.activities import list_by_activity
-from tallystick_node.console.overview.agent_list import read_agents
+from tallystick_node.cli.agent import listing
+from tallystick_node.cli.agent import steps as step_commands
+from tallystick_node.cli.agent.listing import list_by_activity
+from tallystick_node.console.overview import read_agents
 from tests.simulated.harness.cli import Simulated
 from tests.simulated.harness.reads import restart, run, without_service
 
@@ -110,10 +110,10 @@ def test_the_error_that_ended_a_run_is_shown_until_the_agent_goes_on(capsys):
         await restart(cluster)
         assert await stopped(client) == expected
 
-        await agent_commands._list(Simulated(cluster, as_json=False), "", 10, "")
+        await listing._list(Simulated(cluster, as_json=False), "", 10, "")
         await list_by_activity(Simulated(cluster, as_json=False), Activity.STOPPED, "", "", 10)
         assert capsys.readouterr().out.count("KeyError: 'choices'") == 2
-        await agent_commands._list(Simulated(cluster), "", 1, "early")
+        await listing._list(Simulated(cluster), "", 1, "early")
         assert json.loads(capsys.readouterr().out)["error"] == "KeyError: 'choices'"
         (row,) = (await read_agents(client, None, "own", "")).rows
         assert row["detail"] == "its run did not finish: KeyError: 'choices'"
@@ -163,7 +163,7 @@ def test_agents_are_listed_by_a_node_that_has_no_overview(monkeypatch, capsys):
 
     async def scenario(cluster, client):
         await client.agent("a").append(ops.set("/n", 1))
-        await agent_commands._list(Simulated(cluster), "", 10, "")
+        await listing._list(Simulated(cluster), "", 10, "")
         assert json.loads(capsys.readouterr().out)["agent"] == "a"
 
     run(scenario)

@@ -57,7 +57,7 @@ def test_the_known_files_alone_read_the_wall_clock_past_the_host():
     reads = re.compile(r"time\.time(_ns)?\b|datetime\.(utc)?now\b|GetCurrentTime")
     found = {path.relative_to(root).as_posix() for path in root.rglob("*.py") if reads.search(path.read_text())}
     assert {name for name in found if not name.startswith(("cli/", "console/", "sim/"))} == {
-        "real_host.py",
+        "runtime/real_host.py",
         "access/audit/lines.py",  # the times of the audit log
         "access/audit/log.py",
         "access/authentication.py",  # defaults, which a node replaces by cluster time

@@ -16,7 +16,7 @@ import pytest
 from tallystick._util.printable import one_line
 from tallystick.schemas import Upcaster
 from tallystick_node.cli import json_input
-from tallystick_node.cli.edit import _from_file
+from tallystick_node.cli.agent.edit import _from_file
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json, read_value
 from tallystick_node.cli.logs import TextFormatter

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tallystick_node.cli.tree import draw_tree
+from tallystick_node.cli.agent.branches import draw_tree
 
 
 def draw(*parents: tuple[str, str]) -> list[str]:

@@ -3,7 +3,7 @@
 | file | commands |
 |---|---|
 | `manage.py` | `list`, `create`, `describe`, `delete` |
-| `content.py` | `show`, `set`, `blame`, `who` |
+| `content.py` | `show`, `set`, `blame`, `presence` |
 | `history.py` | `log`, `overlaps`, `versions`, `save`, `restore` |
 | `tasks.py` | `claims`, `release`, `reopen` |
 | `maintenance.py` | `verify`, `trim`, `compact`, `late-edits` |
@@ -33,4 +33,4 @@ for _command in (
     *maintenance.COMMANDS,
 ):
     context.add_command(_command)
-context.add_plain_name("presence", content.who)
+context.add_alias("who", content.presence)

@@ -1,4 +1,4 @@
-"""`tallystick context show | set | blame | who`."""
+"""`tallystick context show | set | blame | presence`."""
 
 from __future__ import annotations
 
@@ -125,12 +125,12 @@ def _blame_row(line: BlameLine) -> list[Text]:
 @NAME
 @click.option("-w", "--watch", is_flag=True, help="Show each change, until Ctrl-C.")
 @connection_options
-def who(connection: Connection, name: str, watch: bool) -> None:
+def presence(connection: Connection, name: str, watch: bool) -> None:
     """List the clients that have a context open. With --json: an array; with --watch, one on each line."""
-    asyncio.run(_who(connection, name, watch=watch))
+    asyncio.run(_presence(connection, name, watch=watch))
 
 
-async def _who(connection: Connection, name: str, *, watch: bool) -> None:
+async def _presence(connection: Connection, name: str, *, watch: bool) -> None:
     async with connection.open() as client:
         await client.describe_context(name)
         presence = client.stored_context(name).presence()
@@ -157,4 +157,4 @@ def _show_present(connection: Connection, others: Sequence[Present], *, line: bo
     console().print(table(("actor", "presence", "writer"), rows))
 
 
-COMMANDS: Final = (show, set_key, blame, who)
+COMMANDS: Final = (show, set_key, blame, presence)

@@ -1,4 +1,4 @@
-"""`tallystick agent delete-checkpoint | compact | delete-team`: remove parts of a history, or many agents."""
+"""`tallystick agent delete | delete-team | delete-checkpoint | compact`: remove agents, or parts of a history."""
 
 from __future__ import annotations
 
@@ -7,11 +7,31 @@ from collections.abc import Sequence
 
 import click
 
-from tallystick._util.printable import one_line
-from tallystick_node.cli.branches import branch_option
+from tallystick._util.printable import one_line, printable
 from tallystick_node.cli.confirm import YES, confirm
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.output import pluralize, size, write_json
+
+
+@click.command()
+@AGENT
+@YES
+@connection_options
+def delete(connection: Connection, name: str, yes: bool) -> None:
+    """Delete an agent with all its data."""
+    asyncio.run(_delete_agent(connection, name, yes=yes))
+
+
+async def _delete_agent(connection: Connection, name: str, *, yes: bool) -> None:
+    async with connection.open() as client:
+        found = await client.agent(name).read()
+        if not yes:
+            confirm(f"agent {name} with {pluralize(found.seq, 'mutation')}")
+        revision = await client.agent(name).delete()
+    if connection.as_json:
+        write_json({"agent": name, "revision": str(revision)})
+    else:
+        click.echo(printable(f"deleted {name}"))
 
 
 @click.command("delete-checkpoint")

@@ -14,8 +14,7 @@ import click
 from tallystick._util.printable import one_line
 from tallystick.history.export import export, is_cluster_encrypted
 from tallystick.history.export_format import Sign
-from tallystick_node.cli.branches import branch_option
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.whole_file import replacing
@@ -36,7 +35,7 @@ def _load_sign(key: Path) -> Sign:
 
 def _encryptor(encryption_key: str | None, recovery_file: str | None) -> Encryptor:
     # imported here for the same reason
-    from tallystick_node.cli.keys.options import recovery_key
+    from tallystick_node.cli.key_options import recovery_key
     from tallystick_node.cli.storage_access import master_key, storage_failures
     from tallystick_node.storage.encryption.data_keys import DataKey
     from tallystick_node.storage.encryption.encrypted_file import Encryptor

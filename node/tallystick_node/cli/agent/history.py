@@ -16,8 +16,7 @@ from tallystick import MergeResult, Snapshot
 from tallystick._util.printable import one_line
 from tallystick.history import NOTHING, History, MergeConflict, MergeResolver, StateChange, diff
 from tallystick.history.merge import Side
-from tallystick_node.cli.branches import branch_option
-from tallystick_node.cli.connection import AGENT, Connection, connection_options, upcasters_option
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options, upcasters_option
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.output import compact_json, console, write_json
 

@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from collections.abc import Sequence
 from contextlib import aclosing
 
 import click
 from rich.text import Text
 
 from tallystick import Step, StepStatus
-from tallystick._model.step_names import is_bookkeeping, is_error, readable_name
+from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, readable_name, run_step_of
 from tallystick._util.printable import one_line
+from tallystick.runs.identity import ONCE
 from tallystick.runs.step_values import SETTLED, StepError
 from tallystick_node.cli import json_records
-from tallystick_node.cli.branches import branch_option
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
-from tallystick_node.cli.step_groups import by_run
 
 _WIDTH = 80
 _HEAD = ("step", "status", "attempt", "by", "begun", "ended", "result")
 _STATUSES = click.Choice([status.value for status in StepStatus])
 _STYLES = {StepStatus.BEGUN: "yellow", StepStatus.COMPLETED: "green", StepStatus.FAILED: "red"}
+_DIGEST_CHARS = 8
 
 
 @click.command("steps")
@@ -68,7 +69,7 @@ async def _show(connection: Connection, name: str, branch: str, status: str | No
             if status in (None, step.status):
                 more = len(newest) == limit
                 (heapq.heappushpop if more else heapq.heappush)(newest, (step.begun_seq, step))
-    groups = by_run([step for _, step in sorted(newest)])
+    groups = _by_run([step for _, step in sorted(newest)])
     for title, steps in groups or [("", [])]:
         if title or len(groups) > 1:
             console().print(Text(title or "outside runs", style="bold"))
@@ -137,3 +138,41 @@ def _row(step: Step) -> list[Text]:
         cell("-") if step.ended is None else time_cell(step.ended),
         cell(shortened(came)),
     ]
+
+
+def _by_run(steps: Sequence[Step]) -> list[tuple[str, list[Step]]]:
+    """Return the title and the steps of each run, in the order in which the runs began.
+
+    Steps outside runs that follow each other form a group whose title is "".
+
+    Args:
+        steps: in the order in which they began.
+    """
+    groups: dict[str | int, list[Step]] = {}
+    key: str | int = 0
+    for step, run in zip(steps, _runs(steps), strict=True):
+        if run is not None:
+            key = f"run {run.identity[:_DIGEST_CHARS]}, number {run.number}"
+        elif isinstance(key, str):
+            key = len(groups)
+        groups.setdefault(key, []).append(step)
+    return [(key if isinstance(key, str) else "", members) for key, members in groups.items()]
+
+
+def _runs(steps: Sequence[Step]) -> list[RunStep | None]:
+    """Return the run of each step.
+
+    The name of a step that happens once names no run. It belongs to that of the next step under the same lease, or, if
+    there is none, to that of the step before it, unless this ended its run.
+    """
+    runs = [run_step_of(step.name) for step in steps]
+    places = range(len(steps))
+    for order, looks_back in ((reversed(places), False), (places, True)):
+        nearest: dict[int, RunStep | None] = {}
+        for at in order:
+            step, run = steps[at], runs[at]
+            if run is not None:
+                nearest[step.epoch] = None if looks_back and step.name.endswith(".ended") else run
+            elif step.name.startswith(ONCE):
+                runs[at] = nearest.get(step.epoch)
+    return runs

@@ -12,8 +12,7 @@ import tallystick
 from tallystick import JSON, Appended
 from tallystick.errors import Conflict, Reason, StaleOwner
 from tallystick.leases.lease import DEFAULT_WAIT_S
-from tallystick_node.cli.branches import branch_option
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.errors import CliError, failure_for
 from tallystick_node.cli.json_input import read_json, read_json_file
 from tallystick_node.cli.output import indented_json, write_json

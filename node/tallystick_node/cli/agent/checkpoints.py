@@ -11,10 +11,9 @@ from rich.text import Text
 from tallystick import Checkpoint
 from tallystick._util.printable import printable
 from tallystick_node.cli import json_records
-from tallystick_node.cli.branches import branch_option
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.agent.states import Filters, filter_options
+from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
-from tallystick_node.cli.states import Filters, filter_options
 
 _WIDTH = 80
 _COLUMNS = ("checkpoint", "seq", "step", "made", "by", "pinned", "pending", "metadata")

@@ -1,9 +1,11 @@
-"""`tallystick agent fork | fork-team | branches | delete-branch`, and the option `--branch` of other commands."""
+"""`tallystick agent fork | fork-team | branches | delete-branch`."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
+from typing import TypeVar
 
 import click
 
@@ -11,15 +13,12 @@ from tallystick import BranchInfo, Consistency
 from tallystick._util.printable import printable
 from tallystick_node.cli import json_records
 from tallystick_node.cli.confirm import YES, confirm
-from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.connection import AGENT, MAIN, Connection, connection_options
 from tallystick_node.cli.output import cell, console, size, table, time_cell, write_json
-from tallystick_node.cli.tree import draw_tree
 from tallystick_node.cli.units import parse_time
 
-MAIN = "main"
 _COLUMNS = ("branch", "forked from", "seq", "checkpoint", "own log", "last event")
-
-branch_option = click.option("--branch", default=MAIN, show_default=True, metavar="NAME", help="Branch of the agent.")
+ItemT = TypeVar("ItemT")
 
 
 @click.command("fork")
@@ -143,3 +142,24 @@ async def _delete(connection: Connection, name: str, branch: str) -> None:
         write_json({"agent": name, "branch": branch, "revision": str(revision)})
     else:
         click.echo(printable(f"{name}: deleted branch {branch}"))
+
+
+def draw_tree(
+    items: Sequence[ItemT], name: Callable[[ItemT], str], parent: Callable[[ItemT], str]
+) -> Iterator[tuple[str, ItemT]]:
+    """Yield each item with the lines to draw before it: parents first, children in their order.
+
+    Items whose parent is missing are roots. Items in a cycle are left out.
+    """
+    names = {name(item) for item in items}
+    below: dict[str, list[ItemT]] = {}
+    for item in items:
+        below.setdefault(parent(item) if parent(item) in names else "", []).append(item)
+    waiting = [("", "", item) for item in reversed(below.get("", []))]
+    while waiting:
+        lines, mark, item = waiting.pop()
+        yield lines + mark, item
+        inner = lines + {"": "", "├─ ": "│  ", "└─ ": "   "}[mark]
+        children = below.get(name(item), [])
+        marks = ["├─ "] * (len(children) - 1) + ["└─ "]
+        waiting += [(inner, mark, child) for mark, child in reversed([*zip(marks, children, strict=False)])]

@@ -1,0 +1,42 @@
+"""`tallystick agent`: the commands that inspect and change agents, in a file for each command or group of them."""
+
+from __future__ import annotations
+
+import click
+
+from tallystick_node.cli.agent import (
+    branches,
+    causality,
+    checkpoints,
+    copy,
+    edit,
+    erase,
+    export,
+    history,
+    listing,
+    log,
+    removal,
+    show,
+    states,
+    steps,
+)
+from tallystick_node.cli.errors import Group
+
+
+@click.group(cls=Group)
+def agent() -> None:
+    """Inspect and change agents: logs, states, branches."""
+
+
+for _commands in (
+    (branches.fork, branches.fork_team, branches.list_branches, branches.delete_branch),
+    (causality.compare, causality.changed),
+    (checkpoints.list_checkpoints, checkpoints.pin, checkpoints.unpin),
+    (copy.copy, edit.edit_state, erase.erase, export.export_log, listing.list_agents, log.log),
+    (history.show_diff, history.undo, history.redo, history.revert, history.merge),
+    (removal.delete, removal.delete_team, removal.delete_checkpoint, removal.compact),
+    (show.show, show.show_conversation, states.show_states),
+    (steps.show_steps, steps.end_step),
+):
+    for _command in _commands:
+        agent.add_command(_command)
