@@ -16,11 +16,11 @@ from tallystick._model.listings import PAUSES
 from tallystick.json_text import from_text, to_text
 from tallystick.testing import LocalCluster
 from tallystick_node.console import limits
-from tallystick_node.console.actions.answers import Answer, Kind, form_for
-from tallystick_node.console.actions.changes import Change, Plan, part_text, plan_edit, plan_rollback, with_part
+from tallystick_node.console.actions.agent_dialog import Fork, Settlement, failure
+from tallystick_node.console.actions.answer_dialog import Answer, Kind, form_for
 from tallystick_node.console.actions.pauses import PERSON, Pauses
 from tallystick_node.console.actions.refusal import NotSent
-from tallystick_node.console.actions.writes import Fork, Settlement, failure
+from tallystick_node.console.actions.state_dialog import Change, Plan, part_text, plan_edit, plan_rollback, with_part
 from tallystick_node.console.clients import Clients
 from tests.wait import until
 

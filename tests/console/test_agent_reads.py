@@ -13,13 +13,12 @@ import tallystick
 from tallystick import ChangeKind, Mutation, ObservedContext, TallystickError, ops
 from tallystick._model.step_names import readable_name
 from tallystick_node.console import formats, limits
-from tallystick_node.console.agent.context_reads import read_up_to
-from tallystick_node.console.agent.knowledge import Since, read_changes, read_knowledge
+from tallystick_node.console.agent.knowledge import Since, read_changes, read_knowledge, read_up_to
+from tallystick_node.console.agent.lists import read_attempts, read_outcome
 from tallystick_node.console.agent.log_reads import read_backward, read_head
-from tallystick_node.console.agent.marks import marks_of
+from tallystick_node.console.agent.point_parts import read_writers
 from tallystick_node.console.agent.points import Selection, Zoom, find_point, parse_time
-from tallystick_node.console.agent.steps import read_attempts, read_outcome
-from tallystick_node.console.agent.writers import read_writers
+from tallystick_node.console.agent.timeline import marks_of
 from tests.console.harness import on_thread
 
 

@@ -7,9 +7,9 @@ import pytest
 
 from tallystick import EndpointStatus, Role, Unavailable
 from tallystick_node.console import formats, limits
-from tallystick_node.console.overview.node_rows import Rates, node_rows, problems
-from tallystick_node.console.widgets.difference import sides
-from tallystick_node.console.widgets.value_rows import ValueRows
+from tallystick_node.console import overview as node_rows
+from tallystick_node.console.overview import Rates, problems
+from tallystick_node.console.widgets import ValueRows, sides
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from tallystick import Activity, TallystickError, ops
 from tallystick_node.api.reads import ReadServicer
 from tallystick_node.console import limits
 from tallystick_node.console.clients import Clients
-from tallystick_node.console.overview.agent_list import read_agents
+from tallystick_node.console.overview import read_agents
 from tests.console.harness import simulate
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
-from typing import Self
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Self, TypeVar
 
 from tallystick import Client
 from tallystick_node.console import limits
+
+T = TypeVar("T")
 
 
 class Clients:
@@ -41,3 +44,14 @@ class Clients:
             task = asyncio.create_task(self._open.pop(name).close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
+
+
+async def first_items(listing: AsyncGenerator[T, None], limit: int) -> tuple[list[T], bool]:
+    """Return at most `limit` items, and whether there are more."""
+    items: list[T] = []
+    async with aclosing(listing):
+        async for item in listing:
+            if len(items) == limit:
+                return items, True
+            items.append(item)
+    return items, False

@@ -1,25 +1,45 @@
-"""The frame around all pages: the header, and the place where a page is drawn."""
+"""The frame around all pages: their routes, the header, the colours, and the choice between light and dark."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from importlib import resources
 from typing import Final
 
 from nicegui import Client, PageArguments, ui
 
-from tallystick_node.console import limits, paths, theme
+from tallystick_node.console import limits, paths
+from tallystick_node.console.agent.page import agent_page
 from tallystick_node.console.clients import Clients
+from tallystick_node.console.context.page import context_page
 from tallystick_node.console.formats import line
-from tallystick_node.console.routes import PAGES
+from tallystick_node.console.overview import overview_page
 from tallystick_node.console.view import Settings, View
-from tallystick_node.console.widgets.notice import Notice
+from tallystick_node.console.widgets import Notice
 
 _FOCUS_PAGE: Final = "Vue.nextTick(() => document.querySelector('.ts-page')?.focus({preventScroll: true}))"
+_PAGES: Final[Mapping[str, Callable[[View], None]]] = {
+    paths.OVERVIEW: overview_page,
+    paths.AGENT: agent_page,
+    paths.CONTEXT: context_page,
+}
+"""Each page is a plain function that draws at once, and reads in `View.keep`."""
+ICON: Final = (
+    '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect width="32" height="32" rx="7" fill="#2b5fc7"/>'
+    '<path d="M9 8v16M16 8v16M23 8v16M5 21l22-10" stroke="#fff" stroke-width="2.5" stroke-linecap="round"/></svg>'
+)
+_STYLESHEET: Final = resources.files(__package__).joinpath("console.css").read_text(encoding="utf-8")
+_SWITCH_THEME: Final = "() => { Quasar.Dark.toggle(); localStorage.setItem('tallystick-dark', Quasar.Dark.isActive) }"
+_RESTORE_THEME: Final = """<script>addEventListener('DOMContentLoaded', () => {
+  const dark = localStorage.getItem('tallystick-dark');
+  if (dark) Quasar.Dark.set(dark == 'true');
+})</script>"""
+"""Runs before the content is painted, which may be long before the tab is connected."""
 
 
 async def draw_layout(clients: Clients, settings: Settings) -> None:
     """Draw the content of a new tab."""
-    theme.apply()
+    _apply_theme()
     connected = sum(tab.has_socket_connection for tab in Client.instances.values())
     if connected >= limits.TABS or len(Client.instances) > limits.PAGE_LOADS:
         Notice().show(f"This console serves {limits.TABS} tabs at once. Close one, wait a moment, and reload.")
@@ -28,7 +48,7 @@ async def draw_layout(clients: Clients, settings: Settings) -> None:
         trail = ui.element("nav").classes("ts-trail").props('aria-label="Location"')
         if settings.read_only:
             ui.label("Read-only").classes("ts-tag")
-        theme.switch_button()
+        _theme_button()
     first: list[View] = []
 
     def route(page: Callable[[View], None]) -> Callable[[PageArguments], None]:
@@ -45,7 +65,7 @@ async def draw_layout(clients: Clients, settings: Settings) -> None:
 
         return draw
 
-    ui.sub_pages({path: route(page) for path, page in PAGES.items()}).classes("ts-main")
+    ui.sub_pages({path: route(page) for path, page in _PAGES.items()}).classes("ts-main")
     if first and first[0].is_sent_with_content:
         await first[0].wait_for_reads(limits.FIRST_READS_S)
 
@@ -58,3 +78,16 @@ def _draw_trail(trail: ui.element, view: View) -> None:
         if name:
             ui.label(line(name))
     ui.page_title(" · ".join(line(part) for part in (name, view.namespace, "Tallystick") if part))
+
+
+def _apply_theme() -> None:
+    """Give the current tab the console's look. It is light or dark as the system is, or as was last chosen."""
+    ui.add_css(_STYLESHEET)
+    ui.colors(primary="#2b5fc7", negative="#b3261e", positive="#1a7340", warning="#8a5a00", dark="#1b1f26")
+    ui.add_head_html(_RESTORE_THEME)
+
+
+def _theme_button() -> None:
+    """Draw the button that switches between light and dark."""
+    button = ui.button(icon="contrast", color=None).props('flat round dense aria-label="Switch between light and dark"')
+    button.on("click", js_handler=_SWITCH_THEME)

@@ -5,24 +5,26 @@ from __future__ import annotations
 import contextlib
 import signal
 import socket
+import tempfile
+import threading
+import webbrowser
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final
 
 import uvicorn
 from fastapi import FastAPI
 from nicegui import ui
 
-from tallystick_node.console import libraries, theme
+from tallystick_node.console import layout, libraries
 from tallystick_node.console.actions import downloads
-from tallystick_node.console.browser import opened_in_browser
 from tallystick_node.console.clients import Clients
-from tallystick_node.console.guard import Guard
+from tallystick_node.console.guard import Guard, redirect_page
 from tallystick_node.console.layout import draw_layout
 from tallystick_node.console.view import Settings
 
 _RECONNECT_S: Final = 15.0
 """A tab that is silent for longer loses its page, and loads it again."""
-
 _SHUTDOWN_S: Final = 2
 
 
@@ -48,7 +50,7 @@ async def serve(
         root=lambda: draw_layout(clients, settings),
         mount_path=guard.prefix,
         title="Tallystick",
-        favicon=theme.ICON,
+        favicon=layout.ICON,
         dark=None,
         language="en-US",
         tailwind=False,
@@ -66,7 +68,7 @@ async def serve(
         timeout_graceful_shutdown=_SHUTDOWN_S,
     )
     server = uvicorn.Server(config)
-    with _stopped_by_signals(server), opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
+    with _stopped_by_signals(server), _opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
         announce(guard.link)  # connections wait in the socket's queue until the server has started
         libraries.prepare_server()  # while the browser starts
         await server.serve([listener])
@@ -81,3 +83,18 @@ def _stopped_by_signals(server: uvicorn.Server) -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+@contextlib.contextmanager
+def _opened_in_browser(link: str) -> Iterator[None]:
+    """Open the link through a private file, which exists during the block.
+
+    Other users can read the command line of a browser, so the token must not be in it.
+    """
+    with tempfile.TemporaryDirectory(prefix="tallystick-console-") as folder:  # mode 700
+        page = Path(folder, "open.html")
+        page.touch(mode=0o600)
+        page.write_text(redirect_page(link))
+        # With some browsers the call returns only when they end.
+        threading.Thread(target=webbrowser.open, args=(page.as_uri(),), daemon=True).start()
+        yield

@@ -27,7 +27,7 @@ from starlette.datastructures import QueryParams
 from tallystick import Denied, TallystickError
 from tallystick_node.console import limits, paths
 from tallystick_node.console.clients import Clients
-from tallystick_node.console.widgets.notice import Notice
+from tallystick_node.console.widgets import Notice
 
 _LOOK_EVERY_S: Final = 0.005
 

@@ -1,9 +1,76 @@
-"""The actions of a person: answer, pause, edit, settle, fork, roll back and export.
+"""The actions of a person: answer, pause, edit, settle, fork, roll back and export. Pages place the buttons below.
 
-`answers.py`, `changes.py`, `pauses.py`, `writes.py` and `downloads.py` decide and send. The `*_dialog.py` files draw,
-in the frame of `dialog.py`. Pages place the buttons of `buttons.py`.
+Each `*_dialog.py` draws its dialogs in the frame of `dialog.py`, and sends what the person decides.
 """
 
-from tallystick_node.console.actions.buttons import agent_actions, answer_button, settle_button
+from __future__ import annotations
 
-__all__ = ["agent_actions", "answer_button", "settle_button"]
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from nicegui import ui
+
+from tallystick import Agent, Question, Step
+from tallystick_node.console import formats, limits
+from tallystick_node.console.actions import agent_dialog, answer_dialog, state_dialog
+from tallystick_node.console.actions.dialog import PAUSES, ActionDialog, open_dialog
+from tallystick_node.console.view import View
+from tallystick_node.console.widgets import muted, tag
+
+_Action = Callable[[ActionDialog], Awaitable[str]]
+
+
+def agent_actions(view: View, agent: Agent, point: Callable[[], int | None]) -> None:
+    """Draw the buttons of an agent's page.
+
+    Args:
+        point: returns the selected seq; None: the end of the log.
+    """
+    with ui.element().classes("ts-row").props('role=group aria-label="Actions"'):
+        if view.read_only:
+            muted("This console was started with --read-only, so it changes nothing.")
+        else:  # without a handler on the server, no message of a browser can write
+            _pause_button(view, agent)
+            _button(view, "Edit state", partial(state_dialog.edit, agent))
+            _button(view, "Fork", lambda dialog: agent_dialog.fork(agent, point(), dialog))
+            _button(view, "Roll back", lambda dialog: state_dialog.roll_back(agent, point(), dialog))
+        _button(view, "Export", partial(agent_dialog.export, agent))
+
+
+def answer_button(view: View, question: Question) -> None:
+    """Draw the button that answers a question."""
+    if view.read_only:
+        muted("Read-only: answer with `tallystick answer`.").classes("ts-small ts-aside")
+        return
+    button = _button(view, "Answer", partial(answer_dialog.answer, question)).props(remove="outline")
+    button.props["aria-label"] = f"Answer {formats.line(question.agent)}"
+
+
+def settle_button(view: View, agent: Agent, step: Step) -> None:
+    """Draw the button that ends a step without a result."""
+    if not view.read_only:
+        button = _button(view, "Settle", partial(agent_dialog.settle, agent, step))
+        button.props["aria-label"] = f"Settle {formats.line(step.name)}"
+
+
+def _button(view: View, label: str, action: _Action) -> ui.button:
+    return ui.button(label, on_click=lambda: open_dialog(view, action)).props('outline dense no-wrap padding="2px 8px"')
+
+
+def _pause_button(view: View, agent: Agent) -> None:
+    async def toggle(dialog: ActionDialog) -> str:
+        # The label decides, since another tab may have paused or resumed the agent since it was drawn.
+        outcome = await (agent_dialog.resume if button.text == "Resume" else agent_dialog.pause)(agent, dialog)
+        await show()
+        return outcome
+
+    async def show() -> None:
+        is_lost = PAUSES.is_lost(agent)
+        state.visible = PAUSES.is_kept(agent)
+        state.text = "The pause ran out: the agent may be running" if is_lost else "Paused by this console"
+        button.text = "Resume" if state.visible and not is_lost else "Pause"
+
+    state = tag("", "warn")
+    state.visible = False
+    button = _button(view, "Pause", toggle)
+    view.keep(show, every_s=limits.REFRESH_S)

@@ -16,8 +16,7 @@ from tallystick_node.console import formats, limits
 from tallystick_node.console.actions.pauses import Pauses
 from tallystick_node.console.actions.refusal import NotSent
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets.notice import Notice
-from tallystick_node.console.widgets.text import heading, muted
+from tallystick_node.console.widgets import Notice, heading, muted
 
 T = TypeVar("T")
 

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TypeAlias
 
-from tallystick import Checkpoint, LeaseChange, NotFound, StepStatus, TimelineStep
+from tallystick import Agent, Checkpoint, LeaseChange, NotFound, Step, StepStatus, TimelineStep
 from tallystick._model.step_names import is_error, readable_name, run_step_of
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.actions import settle_button
-from tallystick_node.console.agent import summaries
-from tallystick_node.console.agent.log_reads import Head, read_range
-from tallystick_node.console.agent.rows import Pages, Row, Rows
-from tallystick_node.console.agent.steps import is_running, read_attempts, read_outcome
+from tallystick_node.console.agent.log_reads import Head, read_mutation, read_range
+from tallystick_node.console.agent.rows import Pages, Row, Rows, author, member, summary
 from tallystick_node.console.agent.visit import Visit
 
 Listing: TypeAlias = tuple[list[Row], str]
@@ -54,7 +52,7 @@ class LogList:
     async def _draw(self, head: Head) -> None:
         first, last = self._window()
         rows = [
-            Row(summaries.summary(each), f"{summaries.author(each)} · {formats.clock(each.time)}", each.seq)
+            Row(summary(each), f"{author(each)} · {formats.clock(each.time)}", each.seq)
             for each in reversed(await read_range(self._visit.agent, first, last))
         ]
         remark = f"Seq {first:,} to {last:,} of {head.seq:,}." if rows else "No mutations."
@@ -102,7 +100,7 @@ class StepList:
         if not is_open:
             return replace(row, tag="no result, tried again")
         current = await self._visit.agent.steps.get(step.name)
-        if is_running(current, head):
+        if _is_running(current, head):
             return replace(row, tag="running")
         if run_step_of(step.name) is not None:  # nobody needs to decide, and a made-up result would be used
             return replace(row, tag="no result, a restart repeats it")
@@ -202,3 +200,46 @@ async def branch_rows(visit: Visit, head: Head) -> Listing:
         path = paths.agent_path(visit.view.namespace, each.agent, each.name)
         rows.append(Row(each.name, note, tag="shown" if each.name == head.branch.name else "", path=path))
     return rows, ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempts:
+    """Attempts at steps: those that wait for a result (`open`) first, then the newest.
+
+    Attributes:
+        seqs: if the log has too many, the range of those that are not open; else None.
+    """
+
+    every: list[TimelineStep]
+    open: frozenset[TimelineStep]
+    seqs: tuple[int, int] | None
+
+
+async def read_attempts(agent: Agent, head: Head, near: int) -> _Attempts:
+    """Return all attempts, or if these are too many, those near a seq."""
+    timeline, seqs = await agent.timeline(samples=1, limit=limits.AGENT_ITEMS), None
+    if "steps" in timeline.partial:
+        # The range moves in strides, so that a click on a row doesn't move the list.
+        stride = max(limits.AGENT_ITEMS // 2, 1)
+        last = min((max(near, head.oldest) // stride + 2) * stride, head.seq)
+        seqs = max(last - 4 * stride, head.oldest) + 1, last
+        timeline = await agent.timeline(first_seq=seqs[0], last_seq=last, samples=1, limit=limits.AGENT_ITEMS)
+    waiting = frozenset(timeline.open_steps)
+    every = sorted({*timeline.steps, *waiting}, key=lambda step: (step not in waiting, -step.begun_seq))
+    return _Attempts(every, waiting, seqs)
+
+
+async def read_outcome(agent: Agent, step: TimelineStep, head: Head) -> str:
+    """Return the start of an attempt's result or error; "" if it has none."""
+    # The log has a reference to a large result, which `steps.get` would download.
+    if step.ended_seq <= head.oldest or (ended := await read_mutation(agent, step.ended_seq)) is None:
+        return ""
+    error = member(ended, "error")
+    if isinstance(error, dict):
+        return formats.line(f"{error.get('type')!s}: {error.get('message')!s}")
+    return formats.brief(member(ended, "result"))
+
+
+def _is_running(step: Step, head: Head) -> bool:
+    """Return whether a step has no result, and was begun under the lease that is held now."""
+    return step.status is StepStatus.BEGUN and head.lease.is_held and step.epoch == head.lease.epoch

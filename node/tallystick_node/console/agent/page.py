@@ -10,17 +10,17 @@ from nicegui import ui
 
 from tallystick import Denied, LeaseChange, NotFound, Question
 from tallystick_node.console import formats, libraries, limits, paths
+from tallystick_node.console import widgets as text
 from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.agent import lists, point_parts
-from tallystick_node.console.agent.chart import Chart
-from tallystick_node.console.agent.knowledge_part import KnowledgePart
+from tallystick_node.console.agent.knowledge import KnowledgePart
 from tallystick_node.console.agent.log_reads import Head, take
 from tallystick_node.console.agent.points import find_point, outside
 from tallystick_node.console.agent.rows import Pages, Row, Rows, icon_button
+from tallystick_node.console.agent.timeline import Chart
 from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets.notice import Notice
-from tallystick_node.console.widgets.text import card, link, muted, tag, text, title
+from tallystick_node.console.widgets import Notice, card, link, muted, tag, title
 
 Part: TypeAlias = Callable[[Visit, Callable[[], bool]], object]
 """Draws the content of a tab. It reads only while its second argument returns true."""

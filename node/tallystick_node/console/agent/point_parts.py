@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
-from dataclasses import replace
+from contextlib import aclosing
+from dataclasses import dataclass, replace
 from functools import partial
 
 from nicegui import ui
 
-from tallystick import DecidedMutation
+from tallystick import JSON, Agent, DecidedMutation, Operation, OperationKind, TallystickError, split_pointer
 from tallystick.history import diff
+from tallystick.integrations._conversations import conversation_of
 from tallystick_node.console import formats, limits, paths
-from tallystick_node.console.agent import summaries
-from tallystick_node.console.agent.conversation import draw_conversation
-from tallystick_node.console.agent.log_reads import Head, read_head
+from tallystick_node.console import widgets as difference
+from tallystick_node.console import widgets as text
+from tallystick_node.console.agent.log_reads import Head, read_backward, read_head
 from tallystick_node.console.agent.points import find_point, outside
-from tallystick_node.console.agent.rows import Pages, Row, Rows
+from tallystick_node.console.agent.rows import Pages, Row, Rows, author, kind_label, operation_text
 from tallystick_node.console.agent.visit import Visit
-from tallystick_node.console.agent.writers import Writers, has_members, read_writers
-from tallystick_node.console.widgets.difference import difference
-from tallystick_node.console.widgets.notice import Notice
-from tallystick_node.console.widgets.text import heading, link, muted, text
-from tallystick_node.console.widgets.value import JsonValue
+from tallystick_node.console.widgets import JsonValue, Notice, heading, link, muted, tag
 
 
 def mutation_part(visit: Visit) -> None:
@@ -43,7 +42,7 @@ def mutation_part(visit: Visit) -> None:
 
 def _draw_mutation(visit: Visit, decided: DecidedMutation) -> None:
     mutation = decided.mutation
-    kind = "change of the state" if mutation.kind == "state" else summaries.kind_label(mutation.kind)
+    kind = "change of the state" if mutation.kind == "state" else kind_label(mutation.kind)
     heading(f"Seq {decided.seq:,} · {kind}").classes("ts-text")
     facts = {"Time": formats.clock(decided.time), "Actor": decided.actor or "not recorded", "Cause": mutation.cause}
     facts["Trace"] = mutation.trace_id
@@ -59,7 +58,7 @@ def _draw_mutation(visit: Visit, decided: DecidedMutation) -> None:
             path = paths.agent_path(visit.view.namespace, visit.agent.name, merged.branch, seq=merged.seq)
             link(f"{merged.branch} at seq {merged.seq:,}", path)
     for operation in mutation.operations[: limits.AGENT_ROWS]:
-        text(summaries.operation_text(operation), mono=True)
+        text(operation_text(operation), mono=True)
     if len(mutation.operations) > limits.AGENT_ROWS:
         rest = formats.count(len(mutation.operations) - limits.AGENT_ROWS, "more operation")
         muted(f"And {rest}. Difference shows their effect.")
@@ -73,7 +72,7 @@ def state_part(visit: Visit, is_shown: Callable[[], bool]) -> None:
     async def draw(_: Head) -> None:
         if (point := visit.point) is not None:
             state = await visit.state(point)
-            await draw_conversation(visit, messages, state, point.seq)
+            await _draw_conversation(visit, messages, state, point.seq)
             value.set(state)
             value.tree.visible = True
 
@@ -194,10 +193,10 @@ class WritersPart:
         value, last = writers.members[key], writers.last.get(key)
         note = f"Written before seq {writers.searched_from:,}, where the search ends"
         if last is not None:
-            note = f"{summaries.author(last)} · {formats.clock(last.time)}"
+            note = f"{author(last)} · {formats.clock(last.time)}"
         row = Row(formats.line(key) or '""', note, last.seq if last else None, formats.brief(value, 60))
         row = replace(row, identity=repr((writers.path, key)))
-        if writers.is_list or not has_members(value):
+        if writers.is_list or not _has_members(value):
             return row
 
         def parts_button() -> None:
@@ -205,3 +204,139 @@ class WritersPart:
             button.props["aria-label"] = f"Parts of {row.title}"
 
         return replace(row, extra=parts_button)
+
+
+async def _draw_conversation(visit: Visit, box: ui.element, state: JSON, seq: int) -> None:
+    """Fill the box with the conversation of a state, or hide it if there is none."""
+    try:
+        found = await conversation_of(visit.view.client, visit.agent, state, seq, limits.CONVERSATION_MESSAGES)
+    except TallystickError as error:
+        with box.clear():
+            muted(f"The conversation cannot be read: {error}")
+        box.visible = True
+        return
+    box.clear()
+    box.visible = found is not None
+    if found is None:
+        return
+    with box:
+        heading(f"Conversation of {found.framework}")
+        if found.note:
+            muted(found.note)
+        if found.has_earlier:
+            muted("Earlier messages are left out. Select an earlier point, or use tallystick agent conversation.")
+        values = list(found.values.items())[: limits.CONVERSATION_MESSAGES]
+        parts = [(each.heading, each.text) for each in found.messages]
+        for words, content in parts + [(f"value of {name}", value) for name, value in values]:
+            with ui.element().classes("ts-row"):
+                tag(words, "good" if words == "user" else "")
+            text(content)
+        heading("Stored state")
+
+
+# The last mutation that wrote each member of an object or list in a state.
+
+
+@dataclass(frozen=True, slots=True)
+class Writers:
+    """The members of the part at `path`, by key or index, and their last writers.
+
+    Attributes:
+        members: the first members of an object, or the last items of a list, last first.
+        size: the number of all members.
+        last: lacks the members that no mutation from `searched_from` on has written.
+    """
+
+    path: tuple[str, ...]
+    members: dict[str, JSON]
+    size: int
+    is_list: bool
+    last: dict[str, DecidedMutation]
+    searched_from: int
+
+
+def _has_members(value: JSON) -> bool:
+    """Return whether a value is an object or list with members, and not a payload."""
+    return isinstance(value, dict | list) and bool(value) and formats.payload_of(value) is None
+
+
+async def read_writers(agent: Agent, seq: int, oldest: int, state: JSON, path: tuple[str, ...] = ()) -> Writers:
+    """Search backward from `seq`, whose state is given.
+
+    The path leads through objects only, since items of lists move. Its longest start that exists is used.
+    """
+    path, part = _descend(state, path)
+    members, size = _members(part)
+    search = _WriterSearch(path, set(members), size if isinstance(part, list) else None)
+    searched_from = seq + 1
+    async with aclosing(read_backward(agent, seq, oldest)) as mutations:
+        async for mutation in mutations:
+            search.add_older(mutation)
+            searched_from = mutation.seq
+            if not search.open:
+                break
+    return Writers(path, members, size, isinstance(part, list), search.last, searched_from)
+
+
+def _descend(part: JSON, path: tuple[str, ...]) -> tuple[tuple[str, ...], JSON]:
+    for depth, key in enumerate(path):
+        if not (isinstance(part, dict) and _has_members(part.get(key))):
+            return path[:depth], part
+        part = part[key]
+    return path, part
+
+
+def _members(part: JSON) -> tuple[dict[str, JSON], int]:
+    if isinstance(part, list):
+        return {str(index): part[index] for index in range(len(part))[::-1][: limits.AGENT_ITEMS]}, len(part)
+    if isinstance(part, dict) and _has_members(part):
+        return dict(itertools.islice(part.items(), limits.AGENT_ITEMS)), len(part)
+    return {}, 0
+
+
+class _WriterSearch:
+    """Takes operations back one by one. `length` is that of the part if it is a list."""
+
+    def __init__(self, path: tuple[str, ...], keys: set[str], length: int | None) -> None:
+        self._path, self._length = path, length
+        self.open = {key: key for key in keys}
+        """The members without a writer yet: their keys at the point, by their keys before the operations so far."""
+        self.last: dict[str, DecidedMutation] = {}
+
+    def add_older(self, mutation: DecidedMutation) -> None:
+        for operation in reversed(mutation.operations):
+            tokens = tuple(map(str, split_pointer(operation.path)))
+            if not self.open or any(one != other for one, other in zip(tokens, self._path, strict=False)):
+                continue
+            for key in self._written(operation, tokens):
+                if key in self.open:
+                    self.last[self.open.pop(key)] = mutation
+            self._restore_indexes(operation, tokens)
+
+    def _written(self, operation: Operation, tokens: tuple[str, ...]) -> list[str]:
+        depth = len(self._path)
+        if self._length is not None and self._adds_at_end(operation, tokens):
+            return [str(self._length - 1)]
+        if len(tokens) > depth:
+            is_removal = operation.kind is OperationKind.DELETE and len(tokens) == depth + 1
+            return [] if is_removal else [tokens[depth]]
+        if operation.kind is not OperationKind.MERGE:
+            return list(self.open)
+        patch = operation.value
+        for key in self._path[len(tokens) :]:
+            if isinstance(patch, dict):
+                patch = patch.get(key, {})
+        return list(patch if isinstance(patch, dict) else self.open)
+
+    def _adds_at_end(self, operation: Operation, tokens: tuple[str, ...]) -> bool:
+        return tokens == (*self._path, "-") or (operation.kind is OperationKind.APPEND and tokens == self._path)
+
+    def _restore_indexes(self, operation: Operation, tokens: tuple[str, ...]) -> None:
+        if self._length is None or not self.open:
+            return
+        if self._adds_at_end(operation, tokens):
+            self._length -= 1
+        elif len(tokens) == len(self._path) + 1 and operation.kind in (OperationKind.INSERT, OperationKind.DELETE):
+            at, step = int(tokens[-1]), 1 if operation.kind is OperationKind.DELETE else -1
+            self.open = {str(int(key) + step * (int(key) >= at)): final for key, final in self.open.items()}
+            self._length += step

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import aclosing
+from typing import Final
+
 from nicegui import ui
 
 from tallystick import NotFound
-from tallystick.contexts import StoredContext
+from tallystick.contexts import Present, StoredContext
+from tallystick.history import StateChange, diff
 from tallystick_node.console import formats, limits
+from tallystick_node.console import widgets as difference
+from tallystick_node.console import widgets as text
 from tallystick_node.console.context import wording
 from tallystick_node.console.context.document import Document
-from tallystick_node.console.context.history import HistoryCard, VersionsCard
-from tallystick_node.console.context.overlaps import OverlapsCard
-from tallystick_node.console.context.point import PointCard, focus
-from tallystick_node.console.context.presence import PresenceCard
-from tallystick_node.console.context.reading import Head, Numbering, read_head, read_roots
-from tallystick_node.console.view import View
-from tallystick_node.console.widgets.notice import Notice
-from tallystick_node.console.widgets.text import card, muted, title
+from tallystick_node.console.context.history import HistoryCard, OverlapsCard, VersionsCard
+from tallystick_node.console.context.reading import Head, Numbering, Root, numbered, read_head, read_roots
+from tallystick_node.console.view import Job, View
+from tallystick_node.console.widgets import Notice, card, heading, muted, paged_rows, title
+
+_CONTENT: Final = "Content"
+_UPDATE: Final = "Its change"
+_TO_NOW: Final = "Difference to now"
 
 
 def context_page(view: View) -> None:
@@ -86,13 +94,13 @@ class _Parts:
 
     def __init__(self, view: View, stored: StoredContext, head: Head, news: Notice) -> None:
         self._view, self._stored, self._head, self._news = view, stored, head, news
-        self._point: PointCard | None = None
+        self._point: _PointCard | None = None
         with ui.element().classes("ts-columns") as self._box:
             with ui.element().classes("ts-stack") as self._left:
                 self._now = _NowCard(view, stored, head)
                 self._overlaps = OverlapsCard(view, stored, head)
             with ui.element().classes("ts-stack"):
-                self._presence = PresenceCard(view, stored)
+                self._presence = _PresenceCard(view, stored)
                 self._versions = VersionsCard(view, stored, lambda name: self._choose(name, self._head.numbering))
                 self._history = HistoryCard(view, stored, self._choose)
         self._open_address()
@@ -129,7 +137,7 @@ class _Parts:
         self._news.clear()
         self._now.card.visible = False
         with self._left:
-            self._point = PointCard(self._view, self._stored, at, numbering, self._leave_point)
+            self._point = _PointCard(self._view, self._stored, at, numbering, self._leave_point)
         self._point.card.move(target_index=0)
         if isinstance(at, str):
             self._view.set_query(version=at, at=None, log=None)
@@ -138,7 +146,7 @@ class _Parts:
 
     def _leave_point(self) -> None:
         self._back_to_now()
-        focus(self._now.card)
+        _focus(self._now.card)
 
     def _back_to_now(self) -> None:
         if self._point is not None:
@@ -177,3 +185,99 @@ class _NowCard:
         if not self._stale.visible:
             self._document.show(await read_roots(self._stored), head.numbering.guid)
             self._shown = head
+
+
+class _PointCard:
+    """One point: the number of an update in `numbering`, or the name of a version. Each tab reads when it is chosen."""
+
+    def __init__(
+        self, view: View, stored: StoredContext, at: int | str, numbering: Numbering, close: Callable[[], object]
+    ) -> None:
+        self.at = at
+        self._view, self._stored, self._numbering = view, stored, numbering
+        self._job: Job | None = None
+        with card().classes("ts-point").props('tabindex=-1 aria-label="Earlier content"') as self.card:
+            with ui.element().classes("ts-row justify-between no-wrap"):
+                heading(f"Version {at}" if isinstance(at, str) else f"After update #{at:,}").classes("ts-text")
+                ui.button("Back to now", on_click=close).props("flat dense no-wrap")
+            self._tabs = ui.tabs(value=_CONTENT, on_change=self._open)  # type: ignore[arg-type]  # it takes names too
+            with self._tabs.props("dense align=left narrow-indicator breakpoint=0").classes("ts-tabs"):
+                for name in (_CONTENT, _TO_NOW) if isinstance(at, str) else (_CONTENT, _UPDATE, _TO_NOW):
+                    ui.tab(name)
+            self._body = ui.element().classes("ts-tight")
+        self._open()
+        _focus(self.card)
+
+    def delete(self) -> None:
+        """Remove the card, and end its read."""
+        if self._job is not None:
+            self._job.cancel()
+        self.card.delete()
+
+    def _open(self) -> None:
+        if self._job is not None:
+            self._job.cancel()
+        with self._body.clear():
+            self._job = self._view.keep(self._read)
+            self._loading = muted("Loading…")
+
+    async def _read(self) -> None:
+        loading = self._loading
+        try:
+            if self._tabs.value == _CONTENT:
+                roots = await self._roots(self.at)
+                Document(self._view, self._stored).show(roots)
+            elif self._tabs.value == _UPDATE and isinstance(self.at, int):
+                difference(await _changes(await self._roots(self.at - 1), await self._roots(self.at)))
+            else:
+                difference(await _changes(await self._roots(self.at), await read_roots(self._stored)))
+                ui.button("Compare again", on_click=self._open).props("flat dense").classes("self-start")
+        finally:
+            loading.visible = False
+
+    async def _roots(self, at: int | str) -> dict[str, Root]:
+        if isinstance(at, str):
+            return await read_roots(self._stored, at)
+        async with numbered(self._stored, self._numbering):
+            return await read_roots(self._stored, at)
+
+
+async def _changes(before: Mapping[str, Root], after: Mapping[str, Root]) -> list[StateChange]:
+    old = {name: root.value for name, root in before.items() if root != after.get(name)}
+    new = {name: root.value for name, root in after.items() if root != before.get(name)}
+    return await asyncio.to_thread(diff, old, new)
+
+
+def _focus(element: ui.element) -> None:
+    """Move the focus to an element once it is drawn. On a narrow screen that also scrolls to it."""
+    element.client.run_javascript(f"setTimeout(() => getHtmlElement({element.id})?.focus(), 100)")
+
+
+class _PresenceCard:
+    """Each present client with its state."""
+
+    def __init__(self, view: View, stored: StoredContext) -> None:
+        self._stored = stored
+        with card("Here now"):
+            self.job = view.keep(self._watch)
+            self._rows = paged_rows("clients", limits.ROOT_ROWS, _draw_presence)
+            self._remark = muted("Loading…")
+
+    async def _watch(self) -> None:
+        presence = self._stored.presence()
+        try:
+            async with aclosing(presence.changes()) as changes:
+                async for present in changes:
+                    self.job.notice.clear()
+                    self._rows.set(present)
+                    self._remark.text, self._remark.visible = "Nobody shows their presence.", not present
+                    await asyncio.sleep(limits.REFRESH_S)
+        finally:
+            await presence.close()
+
+
+def _draw_presence(client: Present) -> None:
+    with ui.element().classes("ts-row"):
+        text(wording.actor(client.actor)).classes("text-weight-medium")
+        if client.state:
+            muted(wording.fields(client.state) if isinstance(client.state, dict) else formats.brief(client.state))

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from tallystick import JSON, Consistency, Unavailable
 from tallystick.contexts import ContextMeasure, Edit, Overlap, RootContent, StoredContext
 from tallystick_node.console import limits
-from tallystick_node.console.overview.first_items import first_items
+from tallystick_node.console.clients import first_items
 
 
 class Renumbered(Unavailable):

@@ -11,7 +11,7 @@ from tallystick import JSON
 from tallystick.contexts import BlameLine, ClaimInfo, Edit, Overlap
 from tallystick_node.console import formats
 from tallystick_node.console.context.reading import Numbering
-from tallystick_node.console.widgets.text import Tone
+from tallystick_node.console.widgets import Tone
 
 _NAME_CHARS: Final = 60
 _FIELDS: Final = 8

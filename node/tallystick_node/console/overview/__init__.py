@@ -1,1 +1,0 @@
-"""The overview of a namespace: questions, agents, contexts and nodes."""
