@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import subprocess
 import sys
 import tempfile
@@ -31,18 +30,13 @@ def generate_proto(out: Path) -> None:
 
 
 def generate_sync(out: Path) -> None:
-    """Writes the blocking client, derived from the signatures of the asyncio one."""
-    script = ROOT / "scripts" / "generate_sync.py"
-    if not script.exists():
-        return
-    spec = importlib.util.spec_from_file_location("generate_sync", script)
-    if spec is None or spec.loader is None:
-        raise SystemExit(f"cannot load {script}")
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    target = out / "tallystick" / "sync.py"
-    target.parent.mkdir(parents=True, exist_ok=True)
-    target.write_text(module.render())
+    """Writes the blocking client and the blocking cluster, derived from the signatures of the asyncio ones."""
+    for script, name in (("generate_sync", "sync.py"), ("generate_sync_cluster", "testing/sync_cluster.py")):
+        command = [sys.executable, "-m", f"scripts.{script}"]
+        text = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
+        target = out / "tallystick" / name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_bytes(text)
 
 
 def generate_docs(*, check: bool) -> int:

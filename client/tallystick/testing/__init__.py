@@ -45,12 +45,11 @@ from tallystick.testing.watches import Event, Stream, check_watch
 
 if TYPE_CHECKING:
     from tallystick.testing.fault import Fault
+    from tallystick.testing.fault_runner import faults
     from tallystick.testing.fault_search import FailureFound, find, replay
-    from tallystick.testing.fault_strategy import fault_lists
-    from tallystick.testing.faults_from_seed import faults
-    from tallystick.testing.flaky_calls import Injected
-    from tallystick.testing.flaky_client import FlakyClient, SyncFlakyClient, flaky
+    from tallystick.testing.flaky_client import FlakyClient, Injected, SyncFlakyClient, flaky
     from tallystick.testing.local_cluster import LocalCluster
+    from tallystick.testing.nemesis import fault_lists
     from tallystick.testing.node_process import LocalClusterError
     from tallystick.testing.repeatable import NotRepeatable, check_repeatable
     from tallystick.testing.runs import run
@@ -63,7 +62,7 @@ _ON_DEMAND: Final = {
     "FailureFound": "fault_search",
     "Fault": "fault",
     "FlakyClient": "flaky_client",
-    "Injected": "flaky_calls",
+    "Injected": "flaky_client",
     "LocalCluster": "local_cluster",
     "LocalClusterError": "node_process",
     "NotRepeatable": "repeatable",
@@ -74,8 +73,8 @@ _ON_DEMAND: Final = {
     "SyncLocalCluster": "sync_cluster",
     "check_repeatable": "repeatable",
     "eventually": "wait",
-    "fault_lists": "fault_strategy",
-    "faults": "faults_from_seed",
+    "fault_lists": "nemesis",
+    "faults": "fault_runner",
     "find": "fault_search",
     "flaky": "flaky_client",
     "replay": "fault_search",

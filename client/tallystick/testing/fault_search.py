@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from tallystick.testing.fault import Fault
-from tallystick.testing.faults_from_seed import TRIAL, Trial, as_python
+from tallystick.testing.fault_runner import TRIAL, Trial, as_python
 from tallystick.testing.nemesis import in_order
 from tallystick.testing.shrink import shrink
 from tallystick.testing.sim_cluster import SimCluster

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from itertools import product
+from types import TracebackType
 from typing import Final, NamedTuple, TypeAlias
 
 CLIENTS: Final = "clients"
@@ -171,3 +173,29 @@ class LinkRules:
 def _are_linked(one: End, other: End) -> bool:
     """Whether data can pass between two ends: clients talk only to nodes."""
     return one != other and None in (one.name, other.name)
+
+
+class Partitioned:
+    """A partition that lasts for a `with` or `async with` block."""
+
+    def __init__(self, begin: Callable[[], AbstractContextManager[None]]) -> None:
+        self._begin = begin
+        self._entered: list[AbstractContextManager[None]] = []
+
+    def __enter__(self) -> None:
+        block = self._begin()
+        block.__enter__()
+        self._entered.append(block)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._entered.pop().__exit__(None, None, None)
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.__exit__(kind, error, trace)

@@ -23,27 +23,32 @@ nodes, and from clients to nodes, pass through proxies that can be cut.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
+import math
 import shutil
 import tempfile
 import time
 import uuid
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from datetime import datetime
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
+import grpc
+
 from tallystick import Client, Consistency
+from tallystick._rpc.environment import SystemEnvironment
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import wait_caught_up
 from tallystick.testing.fail_next import FailNext
-from tallystick.testing.link_faults import LinkFaults
+from tallystick.testing.link_rules import Partitioned
 from tallystick.testing.local_certificates import LocalCertificates, LocalKeys
-from tallystick.testing.local_processes import START_S, TIMEOUT_S
-from tallystick.testing.log_lines import report_lines
-from tallystick.testing.machine_faults import MachineFaults
+from tallystick.testing.local_processes import START_S, TIMEOUT_S, LocalProcesses
 from tallystick.testing.network import CLIENTS
+from tallystick.testing.node_machine import NodeMachine, check_clock
 from tallystick.testing.node_process import LocalClusterError
-from tallystick.testing.routed_environment import RoutedEnvironment
 from tallystick.testing.timeline import Timeline
 from tallystick.testing.wait import eventually
 
@@ -54,12 +59,14 @@ if TYPE_CHECKING:
     from tallystick.testing.sync_cluster import SyncLocalCluster
 
 NODES_MAX: Final = 9
-
-_NAMES: Final = "abcdefghi"
+_NODE_NAMES: Final = "abcdefghi"
 _PAUSE_S: Final = 5.0
+_LOG_LINES_KEPT: Final = 15
+"""A report has this many records of each node, the newest, and any text between them."""
+_HIDDEN_LOG_FIELDS: Final = frozenset({"time", "level", "message", "logger", "event"})
 
 
-class LocalCluster(MachineFaults, LinkFaults):
+class LocalCluster(LocalProcesses):
     """A cluster of real nodes on this machine. Used as `async with`, once.
 
     Args:
@@ -86,7 +93,7 @@ class LocalCluster(MachineFaults, LinkFaults):
         count = nodes if isinstance(nodes, int) else len(nodes)
         if not 1 <= count <= NODES_MAX:
             raise ValueError(f"a local cluster has 1 to {NODES_MAX} nodes, not {count}")
-        node_ids = tuple(_NAMES[:count] if isinstance(nodes, int) else nodes)
+        node_ids = tuple(_NODE_NAMES[:count] if isinstance(nodes, int) else nodes)
         if len({*node_ids, CLIENTS}) <= count:
             raise ValueError(f"names of nodes must be unique and not {CLIENTS!r}: {', '.join(node_ids)}")
         self._is_temporary = folder is None
@@ -108,7 +115,7 @@ class LocalCluster(MachineFaults, LinkFaults):
     def _logs_for_report(self) -> str:
         zero_unix_s = time.time() - self.timeline.elapsed_s
         return "\n".join(
-            "\n".join((f"--- log of node {node.node_id}", *report_lines(node.log_tail(), zero_unix_s)))
+            "\n".join((f"--- log of node {node.node_id}", *_report_lines(node.log_tail(), zero_unix_s)))
             for node in self.nodes.values()
         )
 
@@ -224,7 +231,7 @@ class LocalCluster(MachineFaults, LinkFaults):
         )
         return self._added(client, name, place, history)
 
-    def connect_beside(
+    def connect_via(
         self,
         node_id: str,
         namespace: str = "demo",
@@ -251,13 +258,13 @@ class LocalCluster(MachineFaults, LinkFaults):
         )
         return self._added(client, name, node_id, history)
 
-    connect_via = connect_beside
-    """Plain name of `connect_beside`."""
+    connect_beside = connect_via
+    """The older name of `connect_via`."""
 
-    def _client_environment(self, name: str, place: str, only: str | None = None) -> RoutedEnvironment:
+    def _client_environment(self, name: str, place: str, only: str | None = None) -> _RoutedEnvironment:
         with self.links.changing() as rules:
             end = rules.add_client(name, place)
-        return RoutedEnvironment(lambda address: self.links.route(end, address, only))
+        return _RoutedEnvironment(lambda address: self.links.route(end, address, only))
 
     def _added(self, client: Client, name: str, place: str, history: History | None) -> Client:
         self._fail_next.add_client(client, name, place)
@@ -389,8 +396,211 @@ class LocalCluster(MachineFaults, LinkFaults):
         await super().remove_node(node_id)
         self.timeline.add_fault(f"remove node {node_id}")
 
-    def _silence(self, node_id: str) -> None:
-        self.links.silence(node_id)
+    # Faults of a node's machine, which need no root.
+
+    async def jump_clock(self, node_id: str, offset_s: float) -> None:
+        """Set the offset of a node's wall clock, positive or negative; 0 ends it. It outlasts restarts.
+
+        The times in the node's log and audit log, and the checks of TLS handshakes, keep the true time.
+
+        Raises:
+            ValueError: an unknown name, or an offset that moves the clock out of the years 1970 to 9998.
+
+        Example:
+            await cluster.jump_clock("a", 3600)  # a is an hour ahead, and raises the alarm CLOCK_SKEW
+        """
+        machine = self._machine(node_id)
+        check_clock(time.time(), offset_s)
+        machine.set_clock(offset_s)
+        self.timeline.add_fault(f"jump_clock {node_id} {offset_s:+g} s")
+
+    async def fill_disk(self, node_id: str, room_bytes: int = 0) -> None:
+        """Limit the free space of a node's disk until `heal_disk`. It outlasts restarts.
+
+        The node reports this space, its journal uses it up, and a write to the journal that does not fit fails with
+        ENOSPC. As in the simulation, the node's other files are not limited. Below `disk_reserve_bytes` the node
+        refuses writes, which it notices within half a second.
+
+        Raises:
+            ValueError: an unknown name, or negative `room_bytes`.
+
+        Example:
+            await cluster.fill_disk("a")
+        """
+        machine = self._machine(node_id)
+        if not 0 <= room_bytes < math.inf:
+            raise ValueError(f"room_bytes must be a number of bytes, 0 or more, not {room_bytes}")
+        machine.set_room(int(room_bytes))
+        self.timeline.add_fault(f"fill_disk {node_id}, {room_bytes} bytes free")
+
+    async def heal_disk(self, node_id: str) -> None:
+        """End `fill_disk`. The node accepts writes again within a second, without a restart.
+
+        Raises:
+            ValueError: an unknown name.
+        """
+        self._machine(node_id).set_room(None)
+        self.timeline.add_fault(f"heal_disk {node_id}")
+
+    async def power_cut(self, *node_ids: str) -> None:
+        """Cut the power of nodes, all at once: they are killed, and their connections go silent until `start`.
+
+        The journal is cut back to its last sync, and the state database to its last checkpoint. Other files, and the
+        names in folders, stay as the process left them. A node that is not running loses nothing.
+
+        Raises:
+            ValueError: an unknown name.
+
+        Example:
+            await cluster.power_cut(*cluster.node_ids)
+            await cluster.start(*cluster.node_ids)  # every acknowledged write is there
+        """
+        nodes = [self.nodes[node_id] for node_id in self._known(node_ids)]
+        running = [node for node in nodes if node.is_running]
+        self.timeline.add_fault(f"power_cut {', '.join(node_ids)}")
+        for node in running:
+            node.pause()  # so that no node runs while another one is killed
+        for node in nodes:
+            self.links.silence(node.node_id)
+        for node in running:
+            node.kill()
+            self._machine(node.node_id).lose_unsynced()
+
+    # Faults of links. An end of a link is a node, "clients", or a client's name.
+
+    async def partition(self, *groups: Collection[str]) -> None:
+        """Cut all links between the groups, in both directions. Links that were cut before stay cut.
+
+        Nodes without a group form another one: `partition(["a"])` separates a from all others. Clients reach every
+        node, unless "clients" is in a group too: then they reach only the nodes of that group. A named client in no
+        group is on the side of its place.
+
+        Raises:
+            ValueError: an unknown name, or one in two groups.
+        """
+        self.links.partition(groups)
+        self.timeline.add_fault(f"partition {_partition_text(groups)}")
+
+    def partitioned(self, *groups: Collection[str]) -> Partitioned:
+        """Return a `partition` for the time of a `with` or `async with` block. Its end mends only its own cuts.
+
+        Raises:
+            ValueError: (when entered) an unknown name, or one in two groups.
+
+        Example:
+            with cluster.partitioned([leader]):
+                await agent.append(ops.set("/n", 2))
+        """
+        return Partitioned(lambda: self._partition_for_a_block(groups))
+
+    @contextlib.contextmanager
+    def _partition_for_a_block(self, groups: Sequence[Collection[str]]) -> Iterator[None]:
+        owner = object()
+        with self.links.changing() as rules:
+            rules.partition(groups, owner)
+        self.timeline.add_fault(f"partition {_partition_text(groups)}")
+        try:
+            yield
+        finally:
+            with self.links.changing() as rules:
+                rules.end_partition(owner)
+            self.timeline.add_fault(f"end of partition {_partition_text(groups)}")
+
+    async def cut(self, source: str, target: str) -> None:
+        """Hold back everything on the connections that `source` opens to `target`. The opposite link stays.
+
+        "clients" stands for all clients without a place. If a client's link to a node is cut, requests do not arrive.
+        If the link from a node is cut, requests are applied, but responses do not arrive.
+
+        Raises:
+            ValueError: an unknown name, or the same name twice. This also applies to the methods below.
+        """
+        self.links.cut(source, target)
+        self.timeline.add_fault(f"cut {source} -> {target}")
+
+    async def mend(self, source: str, target: str) -> None:
+        """End a cut in one direction, also that of a partition. Data that was held back arrives."""
+        with self.links.changing() as rules:
+            rules.mend(source, target)
+        self.timeline.add_fault(f"mend {source} -> {target}")
+
+    async def drop(self, one: str, other: str) -> None:
+        """Break the connections between two ends. They reconnect, but messages in transit are lost."""
+        await self.links.drop(one, other)
+        self.timeline.add_fault(f"drop {one} - {other}")
+
+    async def delay(self, source: str, target: str, most_s: float, least_s: float = 0.0) -> None:
+        """Delay each message in one direction by a random time in this range; 0 ends it. Connections keep their order.
+
+        Raises:
+            ValueError: an unknown name, or the range is not `0 <= least_s <= most_s`.
+
+        Example:
+            await cluster.delay("clients", "a", most_s=0.2, least_s=0.1)
+        """
+        with self.links.changing() as rules:
+            rules.delay(source, target, most_s, least_s)
+        self.timeline.add_fault(f"delay {source} -> {target} by {least_s:g} to {most_s:g} s")
+
+    async def lose(self, source: str, target: str, share: float) -> None:
+        """Lose each message in one direction with this probability; 0 ends it. A loss breaks its connection.
+
+        A message is the data that the proxy reads at once, so one call may consist of several.
+
+        Raises:
+            ValueError: an unknown name, or the share is not between 0 and 1.
+
+        Example:
+            await cluster.lose("clients", "a", 0.1)
+        """
+        with self.links.changing() as rules:
+            rules.lose(source, target, share)
+        self.timeline.add_fault(f"lose {share:g} of {source} -> {target}")
+
+    async def fail_next(self, count: int = 1, *, client: str = CLIENTS, after_effect: bool = False) -> None:
+        """Make the next requests of these clients fail. They retry as they would in production.
+
+        It concerns only clients from `connect` and `connect_via`, and not their status requests and lease renewals.
+
+        Args:
+            count: number of requests; it replaces what is left of an earlier call for this name.
+            client: a client's name, or "clients" for all without a place.
+            after_effect: a node applies each request, and its answer is lost. False: they reach no node.
+
+        Raises:
+            ValueError: a negative count, or no client has this name.
+
+        Example:
+            await cluster.fail_next(after_effect=True)
+            await agent.append(ops.increment("/n"))  # sent twice, applied once
+        """
+        self.timeline.add_fault(self._fail_next.set(count, client=client, after_effect=after_effect))
+
+    async def heal(self) -> None:
+        """End all cuts, delays and losses, and `fail_next`. Held data arrives late, as if TCP had sent it again."""
+        self.links.heal()
+        self._fail_next.clear()
+        self.timeline.add_fault("heal")
+
+    def _plan(
+        self,
+        node_id: str,
+        addresses: tuple[str, str],
+        flags: Sequence[str],
+        *,
+        among: Collection[str],
+        data_folder: Path | None = None,
+    ) -> None:
+        super()._plan(node_id, addresses, flags, among=among, data_folder=data_folder)
+        node = self.nodes[node_id]
+        node.machine = NodeMachine(self.folder.absolute() / f"{node_id}.machine", node.plan.data_folder)
+
+    def _machine(self, node_id: str) -> NodeMachine:
+        self._known([node_id])
+        machine = self.nodes[node_id].machine
+        if machine is None:
+            raise ValueError(f"node {node_id!r} was not prepared by this cluster")
+        return machine
 
     def _known(self, node_ids: Collection[str]) -> Collection[str]:
         for node_id in node_ids:
@@ -401,3 +611,47 @@ class LocalCluster(MachineFaults, LinkFaults):
     def _remove_folder(self) -> None:
         if self._is_temporary:
             shutil.rmtree(self.folder, ignore_errors=True)  # an error here would hide that of the test
+
+
+def _partition_text(groups: Sequence[Collection[str]]) -> str:
+    return " | ".join(", ".join(group) for group in groups)
+
+
+class _RoutedEnvironment(SystemEnvironment):
+    """An environment whose connections go to other addresses than those that the nodes report.
+
+    Args:
+        route: returns where to connect in place of an address, for gRPC and for TCP.
+    """
+
+    def __init__(self, route: Callable[[str], str]) -> None:
+        super().__init__()
+        self._route = route
+
+    def route(self, address: str) -> str:
+        """Return where to connect in place of this address."""
+        return self._route(address)
+
+    def open_channel(
+        self, address: str, credentials: grpc.ChannelCredentials | None, options: Sequence[tuple[str, int]]
+    ) -> grpc.aio.Channel:
+        """Open a channel to the replacement of the address."""
+        return super().open_channel(self.route(address), credentials, options)
+
+
+def _report_lines(log: str, zero_unix_s: float) -> list[str]:
+    """Return the end of a log, with times counted from `zero_unix_s`. Other text, such as a traceback, is unchanged."""
+    lines: list[str] = []
+    records = 0
+    for line in reversed(log.splitlines()):
+        if records == _LOG_LINES_KEPT:
+            break
+        try:
+            record = json.loads(line)
+            at_s = datetime.fromisoformat(record["time"]).timestamp() - zero_unix_s
+            fields = "".join(f" {name}={value}" for name, value in record.items() if name not in _HIDDEN_LOG_FIELDS)
+            lines.append(f"{at_s:9.3f} s  {record['level']:7} {record['message']}{fields}")
+            records += 1
+        except (ValueError, KeyError, TypeError):
+            lines.append(line)
+    return lines[::-1]

@@ -16,20 +16,21 @@ from types import TracebackType
 from typing import Final, Self
 
 import tallystick
-from tallystick import TLS, Client, Consistency, NodeStatus
+from tallystick import TLS, Client, Consistency, NodeStatus, TallystickError
 from tallystick._os.forking import prepare
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.testing.cluster_status import leader_of
+from tallystick.testing.loop_thread import LoopThread
 from tallystick.testing.network import LocalNetwork
 from tallystick.testing.node_process import LocalClusterError, NodePlan, NodeProcess, stored_cluster_id
 from tallystick.testing.ports import FreeAddresses
-from tallystick.testing.status_client import StatusClient
 from tallystick.testing.wait import eventually
 
 START_S: Final = 60.0
 """Timeout for starting nodes and electing a leader, long enough for a busy machine."""
 TIMEOUT_S: Final = 20.0
 """Default timeout of a client's calls, long enough for an election on a busy machine."""
+_STATUS_S: Final = 1.0
 
 
 class LocalProcesses:
@@ -83,7 +84,7 @@ class LocalProcesses:
                 among=node_ids,
                 data_folder=folders[node_id],
             )
-        self._observer: StatusClient | None = None
+        self._observer: _StatusClient | None = None
 
     def _plan(
         self,
@@ -123,7 +124,7 @@ class LocalProcesses:
             await self.links.start()
             for node in self.nodes.values():
                 node.start()
-            self._observer = StatusClient([node.plan.client_address for node in self.nodes.values()], self._tls)
+            self._observer = _StatusClient([node.plan.client_address for node in self.nodes.values()], self._tls)
             await self._until_started()
         except BaseException as error:
             await self._close(error)
@@ -317,3 +318,31 @@ class LocalProcesses:
     def _check_runs(node: NodeProcess) -> None:
         if not node.is_running:
             raise LocalClusterError(f"node {node.node_id} exited with code {node.exit_code}:\n{node.log_tail()}")
+
+
+class _StatusClient:
+    """A client for the event loop that creates it, and one on a thread of its own for all other loops.
+
+    The thread starts only when it is needed: each gRPC event wakes every loop that has used gRPC, and some versions of
+    grpcio log an error for each loop that comes too late.
+    """
+
+    def __init__(self, addresses: Sequence[str], tls: TLS | None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._here = tallystick.connect(addresses, namespace="observer", tls=tls)
+        self._elsewhere = tallystick.connect(addresses, namespace="observer", tls=tls)
+        self._thread = LoopThread()
+
+    async def status(self, address: str) -> NodeStatus | None:
+        """Return the status of a node, or None if it does not answer."""
+        try:
+            if asyncio.get_running_loop() is self._loop:
+                return await self._here.status(address, timeout_s=_STATUS_S)
+            return await self._thread.run(self._elsewhere.status(address, timeout_s=_STATUS_S))
+        except TallystickError:
+            return None
+
+    async def close(self) -> None:
+        """Close the connections, and end the thread."""
+        await self._thread.close(self._elsewhere.close)
+        await self._here.close()

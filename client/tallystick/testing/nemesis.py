@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tallystick.testing.fault import LEADER, Fault
+
+if TYPE_CHECKING:
+    from hypothesis.strategies import SearchStrategy
 
 CLIENTS: Final = "clients"
 SECONDS: Final = 20.0
@@ -16,7 +19,6 @@ EVERY_S: Final = 0.6
 """Default mean time between two draws."""
 DRAWS_MAX: Final = 1000
 """Maximum of `seconds / every_s`."""
-
 _MINUTE_S: Final = 60.0
 _DAY_S: Final = 86_400.0
 _LONG_S: Final = (21.0, 25.0)
@@ -130,7 +132,6 @@ class Nemesis:
 
 
 Draw = Callable[[Nemesis, float], None]
-
 _DRAWS: Final[Mapping[str, tuple[Draw, ...]]] = {
     "kill": (Nemesis.kill,),
     "stop": (Nemesis.stop,),
@@ -192,3 +193,45 @@ def in_order(faults: Sequence[Fault], earlier_s: float = 0.0) -> list[Fault]:
         )
         for f in sorted(faults, key=lambda fault: fault.at_s)
     ]
+
+
+def fault_lists(
+    nodes: Sequence[str] = ("a", "b", "c"),
+    *,
+    kinds: Collection[str] | None = None,
+    seconds: float = 2.0,
+    max_draws: int = 5,
+) -> SearchStrategy[list[Fault]]:
+    """Return a strategy for lists of faults, which shrink to fewer and earlier ones.
+
+    Example:
+        @settings(deadline=None)
+        @given(fault_lists())
+        def test_trip(plan):
+            replay(scenario, plan)
+
+    Args:
+        nodes: names of the cluster's nodes.
+        kinds: as in `faults`.
+        seconds: draws are within this time; take the time that the block needs without faults.
+        max_draws: maximum number of draws. One can give several faults, such as cuts of both directions.
+
+    Raises:
+        ImportError: Hypothesis is not installed.
+        ValueError: an unknown kind, no node, or `seconds` isn't positive.
+    """
+    try:
+        from hypothesis import strategies
+    except ModuleNotFoundError as error:
+        raise ImportError("fault_lists needs Hypothesis: pip install hypothesis") from error
+    if not nodes or not 0 < seconds < math.inf:
+        raise ValueError("fault_lists needs the names of the nodes, and a positive number of seconds")
+
+    def drawn(draw: Draw, at_ms: int, seed: int) -> list[Fault]:
+        nemesis = Nemesis(random.Random(seed), nodes)
+        draw(nemesis, at_ms / 1000)
+        return nemesis.faults
+
+    draws = strategies.sampled_from(draws_of(kinds))
+    one = strategies.builds(drawn, draws, strategies.integers(0, int(seconds * 1000)), strategies.integers(0, 255))
+    return strategies.lists(one, max_size=max_draws).map(lambda lists: in_order([f for each in lists for f in each]))

@@ -22,8 +22,7 @@ from typing import Final
 
 from tallystick.testing.link_rules import CLIENTS, UNNAMED, End, LinkRules, Way
 from tallystick.testing.loop_thread import LoopThread
-from tallystick.testing.outgoing_connections import OutgoingProxy
-from tallystick.testing.proxy import Proxy
+from tallystick.testing.proxy import OutgoingProxy, Proxy
 
 __all__ = ["CLIENTS", "LocalNetwork"]
 

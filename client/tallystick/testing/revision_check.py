@@ -30,7 +30,7 @@ from tallystick.testing.report import Budget, Report, Violation, make_report, st
 S = TypeVar("S", bound=Hashable)
 
 
-def check_witness(history: Iterable[Operation], model: Model[S], *, budget: Budget | None = None) -> Report:
+def check_revisions(history: Iterable[Operation], model: Model[S], *, budget: Budget | None = None) -> Report:
     """Check a history by the revisions of its responses.
 
     Args:
@@ -193,5 +193,5 @@ def _replay_violation(misfit: Operation, asked: Sequence[Operation], placed: Seq
     return Violation("replay", "\n".join(lines), (*before, misfit))
 
 
-check_revisions = check_witness
-"""Plain name of `check_witness`."""
+check_witness = check_revisions
+"""The older name of `check_revisions`."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import threading
 import weakref
 from collections import Counter, deque
@@ -15,7 +16,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from tallystick.testing.call_log import CallLog, printable
-from tallystick.testing.lasting_faults import LastingFaults, method_of
 from tallystick.testing.waiting_places import waiting_places
 
 if TYPE_CHECKING:
@@ -24,6 +24,25 @@ if TYPE_CHECKING:
 
 FAULTS_KEPT: Final = 1000
 """A report has this many faults, the newest."""
+_LASTING_KEPT: Final = 200
+"""This many faults in effect are remembered, the newest."""
+_LINK_FAULTS: Final = ("partition", "cut", "delay", "lose")
+_PROCESS_FAULTS: Final = ("kill", "stop", "power_cut", "pause")
+_DISK_FAULTS: Final = ("fill_disk", "slow_disk", "stuck_disk")
+_ENDED_BY: Final = {
+    "start": _PROCESS_FAULTS,
+    "restart": _PROCESS_FAULTS,
+    "remove_node": (*_PROCESS_FAULTS, *_DISK_FAULTS, "jump_clock"),
+    "resume": ("pause",),
+    "heal_disk": _DISK_FAULTS,
+    "jump_clock": ("jump_clock",),
+    "wake_worker": ("stall_worker",),
+}
+"""The faults of a node that each method ends."""
+_END_OF: Final = "end of "
+_NO_OFFSET: Final = re.compile(r"jump.clock .* [+-]?0 s")
+_METHOD: Final = re.compile(r"(\w+(?: (?:disk|clock|worker|node|next|cut)\b)?)(?: of\b)?(.*)", re.DOTALL)
+_LINK: Final = re.compile(r"\S+ -> \S+")
 
 
 class ReportNote(str):
@@ -95,7 +114,7 @@ class Timeline:
         self._faults: deque[tuple[float, str]] = deque(maxlen=FAULTS_KEPT)
         self._fault_count = 0
         self._methods: set[str] = set()
-        self._lasting = LastingFaults()
+        self._lasting = _LastingFaults()
         self._earlier: list[tuple[float, str]] | None = None
         """The faults that were in effect when this test began; None if the cluster was opened during it."""
         self._calls = CallLog(clock)
@@ -153,7 +172,7 @@ class Timeline:
             at_s = self._clock()
             self._faults.append((at_s, text))
             self._fault_count += 1
-            self._methods.add(method_of(text))
+            self._methods.add(_method_of(text))
             self._lasting.add(at_s, text)
 
     def has_had(self, method: str) -> bool:
@@ -214,3 +233,49 @@ class Timeline:
             return self._logs()
         except OSError as error:  # it must not hide the error of the test
             return f"the logs cannot be read: {error}"
+
+
+class _LastingFaults:
+    """The faults that have begun and not ended, with their times.
+
+    A text begins with the cluster's method, and continues with its arguments: "kill a, b", "cut a -> b", "fill disk of
+    a". `fail_next` is left out, since it ends by itself.
+    """
+
+    def __init__(self) -> None:
+        self.faults: list[tuple[float, str]] = []
+
+    def add(self, at_s: float, text: str) -> None:
+        """Take note of a fault or of the end of one."""
+        method, names = _parse_fault(text)
+        kept = [(since_s, fault) for since_s, fault in self.faults if not _ends(text, fault)]
+        if text.startswith(_END_OF):  # of nested blocks with the same fault, only the inner one ends
+            kept = [*kept, *[each for each in self.faults if each[1] == text.removeprefix(_END_OF)][:-1]]
+        if method in _PROCESS_FAULTS:
+            kept += [
+                (at_s, f"{method} {name}") for name in names if all(f"{method} {name}" != each for _, each in kept)
+            ]
+        elif method in (*_LINK_FAULTS, *_DISK_FAULTS, "jump_clock", "stall_worker") and not _NO_OFFSET.fullmatch(text):
+            kept.append((at_s, text))
+        self.faults = sorted(kept, key=lambda each: each[0])[-_LASTING_KEPT:]
+
+
+def _method_of(text: str) -> str:
+    """Return the method that a fault's text names, such as "fill_disk"."""
+    return _parse_fault(text)[0]
+
+
+def _parse_fault(text: str) -> tuple[str, list[str]]:
+    match = _METHOD.match(text)
+    return (match[1].replace(" ", "_"), re.findall(r"[^\s,]+", match[2])) if match else ("", [])
+
+
+def _ends(text: str, fault: str) -> bool:
+    (method, names), (fault_method, fault_names) = _parse_fault(text), _parse_fault(fault)
+    if method == "heal":
+        return fault_method in _LINK_FAULTS
+    if method == "mend":
+        return fault_method == "cut" and names == fault_names
+    if method in ("delay", "lose"):
+        return fault_method == method and _LINK.findall(text) == _LINK.findall(fault)
+    return text == _END_OF + fault or (fault_method in _ENDED_BY.get(method, ()) and fault_names[0] in names)

@@ -12,7 +12,7 @@ from itertools import permutations, product
 from typing import Any, Final, TypeAlias
 
 from tallystick.testing.fail_next import FailNext
-from tallystick.testing.link_faults import Partitioned
+from tallystick.testing.link_rules import Partitioned
 from tallystick.testing.timeline import Timeline
 from tallystick_node.sim.network import CLIENTS, Network
 from tallystick_node.sim.node import SimNode

@@ -6,21 +6,21 @@ from collections.abc import Callable, Iterable, Mapping
 from multiprocessing.reduction import ForkingPickler
 from typing import Final
 
-from tallystick.testing.savers import program_scenarios, server_scenarios
+from tallystick.testing.savers import scenarios
 from tallystick.testing.savers.results import Failed, NotApplicable, Outcome, Report, Result
 from tallystick.testing.savers.trial import Server, Trial
 
 _TITLES: Final[Mapping[Callable[[Trial], str], str]] = {
-    program_scenarios.taking_turns: "two programs take turns on one thread",
-    program_scenarios.two_threads: "two programs write two threads at once",
-    program_scenarios.two_writers: "two programs write one thread at once",
-    program_scenarios.program_restart: "the program restarts",
-    program_scenarios.killed_after_run: "the program is killed after a run",
-    program_scenarios.killed_in_run: "the program is killed in a run",
-    program_scenarios.killed_at_interrupt: "the program is killed at an interrupt",
-    server_scenarios.node_cut_off: "a node of the server is cut off in a run",
-    server_scenarios.node_killed: "a node of the server is killed in a run",
-    server_scenarios.server_restart: "the whole server is killed and restarts",
+    scenarios.taking_turns: "two programs take turns on one thread",
+    scenarios.two_threads: "two programs write two threads at once",
+    scenarios.two_writers: "two programs write one thread at once",
+    scenarios.program_restart: "the program restarts",
+    scenarios.killed_after_run: "the program is killed after a run",
+    scenarios.killed_in_run: "the program is killed in a run",
+    scenarios.killed_at_interrupt: "the program is killed at an interrupt",
+    scenarios.node_cut_off: "a node of the server is cut off in a run",
+    scenarios.node_killed: "a node of the server is killed in a run",
+    scenarios.server_restart: "the whole server is killed and restarts",
 }
 _BY_NAME: Final = {scenario.__name__: scenario for scenario in _TITLES}
 

@@ -17,9 +17,8 @@ from tallystick.testing.link_rules import CLIENT_ENDS_MAX, End
 from tallystick.testing.local_cluster import LocalCluster
 from tallystick.testing.network import CLIENTS, LocalNetwork
 from tallystick.testing.node_process import LocalClusterError
-from tallystick.testing.outgoing_connections import OutgoingProxy
 from tallystick.testing.ports import FreeAddresses
-from tallystick.testing.proxy import Proxy
+from tallystick.testing.proxy import OutgoingProxy, Proxy
 from tallystick.testing.sync_cluster import SyncLocalCluster
 from tallystick.testing.wait import eventually
 
