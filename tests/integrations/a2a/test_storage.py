@@ -10,7 +10,7 @@ from a2a.types import Artifact, ListTasksRequest, Message, Part, Task, TaskArtif
 
 import tallystick
 from tallystick import RetentionPolicy
-from tallystick.integrations.a2a import TallystickTaskStore, _events, _listing, _tasks
+from tallystick.integrations.a2a import TallystickTaskStore, _stores, _tasks
 from tests.integrations.a2a.harness import ANN, BOB, COMPLETED, WORKING, caller, log_bytes, save, task
 
 
@@ -158,7 +158,7 @@ async def test_values_that_json_lacks_or_that_look_like_references_are_kept(stor
 
 
 async def test_a_list_leaves_out_tasks_that_stop_matching_while_it_reads(client, monkeypatch):
-    plain, read_all = TallystickTaskStore(client), _listing._read_all
+    plain, read_all = TallystickTaskStore(client), _stores._read_all
     await asyncio.gather(*(plain.save(task(f"{n:02}"), ANN) for n in range(12)))
 
     async def late(*arguments):
@@ -166,7 +166,7 @@ async def test_a_list_leaves_out_tasks_that_stop_matching_while_it_reads(client,
         await plain.save(task("10", COMPLETED), ANN)
         return await read_all(*arguments)
 
-    monkeypatch.setattr(_listing, "_read_all", late)
+    monkeypatch.setattr(_stores, "_read_all", late)
     page = await plain.list(ListTasksRequest(status=WORKING), ANN)
     assert [int(each.id) for each in page.tasks] == list(reversed(range(10)))
 
@@ -183,7 +183,7 @@ async def test_retention_keeps_a_task_and_deletion_removes_it(store, other, clie
 
 
 async def test_a_subscriber_gets_earlier_and_later_events_until_the_deletion(store, other, monkeypatch):
-    monkeypatch.setattr(_events, "BATCH", 3)
+    monkeypatch.setattr(_stores, "BATCH", 3)
     version = start = await save(store, task(), event=task())
     expected = []
 

@@ -14,7 +14,7 @@ from claude_agent_sdk import fold_session_summary
 from claude_agent_sdk.testing import run_session_store_conformance
 
 from tallystick import Compacted, Conflict, Invalid, Mutation, RetentionPolicy, StaleOwner, sync
-from tallystick.integrations.claude_agent_sdk import TallystickSessionStore, _append
+from tallystick.integrations.claude_agent_sdk import TallystickSessionStore, _store
 from tests.cluster.harness.folder import Store
 
 KEY = {"project_key": "p", "session_id": "s"}
@@ -118,7 +118,7 @@ async def test_two_writers_lose_nothing_and_repeat_nothing(store, other, key):
 
 def before_commits(monkeypatch, client, action, times=1):
     """Runs `action` between the read of the summary and the write of `client`."""
-    read, left = _append._next_summary, iter(range(times))
+    read, left = _store._next_summary, iter(range(times))
 
     async def interrupted(reader, *arguments):
         result = await read(reader, *arguments)
@@ -126,7 +126,7 @@ def before_commits(monkeypatch, client, action, times=1):
             await action()
         return result
 
-    monkeypatch.setattr(_append, "_next_summary", interrupted)
+    monkeypatch.setattr(_store, "_next_summary", interrupted)
 
 
 async def test_a_summary_includes_the_write_that_came_between(store, other, client, monkeypatch):
@@ -149,7 +149,7 @@ async def test_the_summary_of_a_deleted_session_does_not_come_back(store, other,
 
 
 async def test_a_writer_that_always_loses_gives_up(store, other, client, monkeypatch):
-    monkeypatch.setattr(_append, "ATTEMPTS", 3)
+    monkeypatch.setattr(_store, "ATTEMPTS", 3)
     before_commits(monkeypatch, client, lambda: other.append(KEY, [{"type": "other"}]), times=3)
     with pytest.raises(Conflict, match="3 attempts"):
         await store.append(KEY, [entry(1)])

@@ -12,14 +12,14 @@ from google.genai import types
 
 import tallystick
 from tallystick import RetentionPolicy
-from tallystick.integrations.google_adk import TallystickSessionService, _reads, _writes
+from tallystick.integrations.google_adk import TallystickSessionService, _sessions
 from tests.integrations.google_adk.harness import create, delete, event, get, listed, texts
 
 
 @pytest.fixture
 def small_pages(monkeypatch):
     """Three short events fill a page."""
-    monkeypatch.setattr(_writes, "PAGE_BYTES", 900)
+    monkeypatch.setattr(_sessions, "PAGE_BYTES", 900)
 
 
 @pytest.fixture
@@ -38,15 +38,15 @@ def answers(client, monkeypatch):
 
 def after_the_head(monkeypatch, action):
     """Runs an action once, between the read of a session's head and that of its events."""
-    read_head = _reads.read_head
+    read_head = _sessions.read_head
 
     async def interrupted(*arguments):
-        monkeypatch.setattr(_reads, "read_head", read_head)
+        monkeypatch.setattr(_sessions, "read_head", read_head)
         found = await read_head(*arguments)
         await action()
         return found
 
-    monkeypatch.setattr(_reads, "read_head", interrupted)
+    monkeypatch.setattr(_sessions, "read_head", interrupted)
 
 
 async def names(client):

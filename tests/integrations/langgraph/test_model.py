@@ -16,7 +16,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from tallystick import Mutation
-from tallystick.integrations.langgraph import checkpoints, history, items, listing, values, writes
+from tallystick.integrations.langgraph import checkpoints, history, items, reading, values, writes
 from tallystick.outbox.apply_operations import apply
 from tests.integrations.langgraph.graphs import checkpoint_of, everything, thread
 
@@ -115,7 +115,7 @@ def test_random_calls(new_saver, blocking_client, monkeypatch, seed):
         (writes, "WRITES_BYTES", 400),
         (history, "_FIRST_PAGE", 2),
         (history, "_PAGE", 5),
-        (listing, "PAGE", 3),
+        (reading, "PAGE", 3),
     ]:
         monkeypatch.setattr(module, name, limit)
     player, savers = Player(seed), [new_saver(), new_saver()]

@@ -26,7 +26,7 @@ from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.types import interrupt
 
 from tallystick import Invalid, Unavailable
-from tallystick.integrations.langgraph import acopy_threads, alist_threads, copy_threads, list_threads, moving_threads
+from tallystick.integrations.langgraph import acopy_threads, alist_threads, copy_threads, copying, list_threads
 from tests.bench.savers import postgres
 from tests.integrations.langgraph.graphs import chain, delta_state, put, say, thread, values_of
 
@@ -251,7 +251,7 @@ async def test_the_blocking_form_takes_an_async_saver_only_on_another_thread(old
 
 
 async def test_threads_are_listed_in_pages_while_they_are_deleted(async_saver, monkeypatch):
-    monkeypatch.setattr(moving_threads, "PAGE", 2)
+    monkeypatch.setattr(copying, "THREADS_PAGE", 2)
     ids = ["a", "a-b", "a/b", "é" * 100]
     for each in ids:
         await paused(async_saver).ainvoke({"log": []}, thread(each))
@@ -270,7 +270,7 @@ def test_threads_move_through_postgres_in_pages_without_a_listing_of_values(old,
         async with AsyncPostgresSaver.from_conn_string(url) as source:
             await acopy_threads(source, awaited)
 
-    monkeypatch.setattr(moving_threads, "PAGE", 2)
+    monkeypatch.setattr(copying, "THREADS_PAGE", 2)
     for kind, name in ((SqliteSaver, "list"), (PostgresSaver, "list"), (AsyncPostgresSaver, "alist")):
         monkeypatch.setattr(kind, name, None)
     with postgres.started() as server, PostgresSaver.from_conn_string(server.url()) as between:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable
@@ -23,16 +22,12 @@ from tallystick.integrations._conversations.messages import (
     text_of,
 )
 from tallystick.integrations._conversations.msgpack import unpack_plain
+from tallystick.integrations._langgraph_format import ZLIB_DICTIONARY, used_by
 
 if TYPE_CHECKING:
     from tallystick._client import Client
     from tallystick.agents.agent import Agent
 
-USUAL_BYTES: Final = (
-    b"msgpack\0\x87\xa1v\x04\xa2ts\xd9 20+00:00\xa2id\xd9$\xaechannel_values\x80\xb0channel_versions\xadversions_seen"
-    b"\xa9__input__\x80\xb0updated_channels\xa8messagesbranch:to:\xa9__start__\xd9)000000000000000000000000000000"
-)
-"""The dictionary with which checkpoints are compressed. It is part of the stored format."""
 
 _CHANNEL: Final = "messages"
 _ROLES: Final = {"human": "user", "ai": "assistant", "AIMessageChunk": "assistant", "tool": "tool result"}
@@ -65,7 +60,7 @@ async def read(source: Source) -> Conversation | None:
 def _load(blob: bytes) -> Any:
     kind, _, data = blob.partition(b"\0")
     if not kind:
-        kind, _, data = zlib.decompressobj(-12, USUAL_BYTES).decompress(data, _RECORD_BYTES).partition(b"\0")
+        kind, _, data = zlib.decompressobj(-12, ZLIB_DICTIONARY).decompress(data, _RECORD_BYTES).partition(b"\0")
     if kind == b"msgpack":
         return unpack_plain(data)
     return None if kind == b"null" else data
@@ -140,7 +135,7 @@ async def _replayed(source: Source) -> tuple[list[Any], bool]:
     writes = [
         write
         for parent, after in reversed(steps)
-        for write in await _writes(source.client, _used_by(after, log.groups[quote(parent["id"])][::-1]))
+        for write in await _writes(source.client, used_by(after, log.groups[quote(parent["id"])][::-1]))
     ]
     return _reduced([messages, *writes]), is_complete
 
@@ -199,17 +194,6 @@ class _Log:
             elif operation.kind is OperationKind.APPEND and operation.path.startswith("/writes/"):
                 group: Any = operation.value
                 self.groups[operation.path.split("/")[2]].append(group)
-
-
-def _used_by(child: dict[str, Any], groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the groups of writes that a checkpoint was made from. Those of refused runs are not among them."""
-    saw = set(child.get("saw", ()))
-
-    def is_used(group: dict[str, Any]) -> bool:
-        key = hashlib.sha256(f"{group.get('run', '')} 0 {group['task']}".encode()).hexdigest()[:12]
-        return group.get("run") == child["run"] or key in saw
-
-    return list(filter(is_used, groups)) if "run" in child else groups
 
 
 async def _writes(client: Client, groups: list[dict[str, Any]]) -> list[Any]:

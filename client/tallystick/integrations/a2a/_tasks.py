@@ -15,15 +15,16 @@ from __future__ import annotations
 import secrets
 import threading
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from a2a.server.cluster import ConcurrentTaskModificationError, TaskVersion
 from a2a.server.events import Event
-from a2a.types import Task, TaskState
+from a2a.types import Artifact, Task, TaskState
 from a2a.utils.constants import TERMINAL_TASK_STATES
 from a2a.utils.proto_utils import to_stream_response
+from google.protobuf.message import Message
 
 from tallystick import ops
 from tallystick._client import Client
@@ -31,20 +32,20 @@ from tallystick._model.json import JSON, pointer
 from tallystick._model.log import Mutation, Operation
 from tallystick.errors import NotFound, Reason, Refused
 from tallystick.integrations._values import pack, unpack_all
-from tallystick.integrations.a2a import _pieces
-from tallystick.integrations.a2a._pieces import Pieces, Splice
 
 EVENT: Final = "a2a.event"
 """Kind of the log's entry after a save: `{"write": id, "event": packed StreamResponse}`; no `event` means the task."""
-
 KNOWN_BYTES: Final = 64 * 1024 * 1024
 """Unfinished tasks that a store keeps in memory. The one used last stays, whatever its size."""
-
 CHANGES_BYTES: Final = (256 * 1024, 4 * 1024 * 1024)
 """A task is written whole when its changes exceed half of its size, kept within these bounds."""
-
 _OPEN: Final = "/open"
 _KNOWN_ENTRY_BYTES: Final = 1024
+_Pieces: TypeAlias = dict[str, list[bytes]]
+"""The lists that are not empty."""
+_Splice: TypeAlias = tuple[str, int, list[bytes]]
+"""The name of a list, the number of its first items that stay, and the items that replace the others."""
+_ITEM_BYTES: Final = 48  # in memory or as JSON, besides its content
 
 
 class Version(NamedTuple):
@@ -76,7 +77,7 @@ class Stored(NamedTuple):
     """A task as it is stored. `changes_bytes` is the size of its changes since it was written whole."""
 
     version: Version
-    pieces: Pieces
+    pieces: _Pieces
     changes_bytes: int
 
 
@@ -86,7 +87,7 @@ class Draft(NamedTuple):
     task_id: str
     state: int
     summary: dict[str, JSON]
-    pieces: Pieces
+    pieces: _Pieces
     has_event: bool
     event: bytes | None
 
@@ -95,7 +96,7 @@ class Draft(NamedTuple):
         """Copy a task and an event. An event that is the task itself is not stored a second time."""
         is_own = event is None or (isinstance(event, Task) and event == task)
         data = None if event is None or is_own else to_stream_response(event).SerializeToString()
-        return cls(task.id, task.status.state, summary(task), _pieces.split(task), event is not None, data)
+        return cls(task.id, task.status.state, summary(task), _split(task), event is not None, data)
 
 
 def summary(task: Task) -> dict[str, JSON]:
@@ -113,10 +114,10 @@ async def read(client: Client, name: str, *, seq: int | None = None) -> Stored |
         return None
     state = cast("dict[str, Any]", snapshot.state)
     whole, *changes = cast("list[Any]", await unpack_all(client, [state["task"], *state["changes"]]))
-    pieces = _pieces.split(Task.FromString(whole))
+    pieces = _split(Task.FromString(whole))
     for splices in changes:
-        _pieces.apply(pieces, splices)
-    return Stored(Version(snapshot.seq, next(iter(state["write"]))), pieces, sum(map(_size_bytes, changes)))
+        _apply_splices(pieces, splices)
+    return Stored(Version(snapshot.seq, next(iter(state["write"]))), pieces, sum(map(_splices_size_bytes, changes)))
 
 
 class Tasks:
@@ -133,7 +134,7 @@ class Tasks:
         stored = await read(client, name)
         if stored is None:
             return None
-        task = _pieces.join(stored.pieces)
+        task = join(stored.pieces)
         if self._recall(name) is before:  # else a save has overtaken this read, and the next one builds on that
             self._remember(name, stored, task.status.state)
         return task, stored.version
@@ -201,7 +202,7 @@ class Tasks:
         if state in TERMINAL_TASK_STATES:
             self._forget(name)
             return
-        size_bytes = _pieces.size_bytes(stored.pieces.values()) + _KNOWN_ENTRY_BYTES
+        size_bytes = pieces_size_bytes(stored.pieces.values()) + _KNOWN_ENTRY_BYTES
         with self._lock:
             self._known_bytes += size_bytes - self._known.pop(name, (None, 0))[1]
             self._known[name] = (stored, size_bytes)
@@ -213,20 +214,91 @@ async def _operations(client: Client, draft: Draft, base: Stored | None, write: 
     """Return the operations that store a task, and the size of its changes after them."""
     is_open = draft.state not in TERMINAL_TASK_STATES
     if base is not None:
-        splices = _pieces.difference(base.pieces, draft.pieces)
-        changes_bytes = base.changes_bytes + _size_bytes(splices)
+        splices = _difference(base.pieces, draft.pieces)
+        changes_bytes = base.changes_bytes + _splices_size_bytes(splices)
         least, most = CHANGES_BYTES
-        if changes_bytes <= min(max(least, _pieces.size_bytes(draft.pieces.values()) // 2), most):
+        if changes_bytes <= min(max(least, pieces_size_bytes(draft.pieces.values()) // 2), most):
             operations = [ops.set("/write", {write: True})]
             if splices:
                 operations.append(ops.append("/changes", await pack(client, splices)))
             if any(name in ("status", "task") for name, _, _ in splices):
                 operations.append(ops.set("/summary", draft.summary))
             return operations if is_open else [*operations, ops.delete(_OPEN)], changes_bytes
-    whole = await pack(client, _pieces.join(draft.pieces).SerializeToString(deterministic=True))
+    whole = await pack(client, join(draft.pieces).SerializeToString(deterministic=True))
     state = {"summary": draft.summary, "task": whole, "changes": [], "write": {write: True}}
     return [ops.replace(state | {"open": True} if is_open else state)], 0
 
 
-def _size_bytes(splices: Sequence[Splice]) -> int:
-    return _pieces.size_bytes(items for _, _, items in splices)
+def _splices_size_bytes(splices: Sequence[_Splice]) -> int:
+    return pieces_size_bytes(items for _, _, items in splices)
+
+
+# A task as named lists of serialized messages, and the difference of two tasks.
+#
+# Messages of the history and parts of artifacts are items of their own, so a streamed chunk adds one item to one list.
+# Protocol Buffers' bytes keep all that JSON would lose: unknown fields, NaN, and the presence of empty fields.
+
+
+def _split(task: Task) -> _Pieces:
+    """Return the pieces of a task."""
+    rest = Task()
+    rest.CopyFrom(task)
+    pieces = {
+        "status": _serialize([task.status] if task.HasField("status") else []),
+        "metadata": _serialize([task.metadata] if task.HasField("metadata") else []),
+        "history": _serialize(task.history),
+    }
+    for index, artifact in enumerate(rest.artifacts):
+        pieces[f"parts/{index}"] = _serialize(artifact.parts)
+        artifact.ClearField("parts")
+        pieces[f"artifact/{index}"] = _serialize([artifact])
+    for field in ("status", "metadata", "history", "artifacts"):
+        rest.ClearField(field)
+    pieces["task"] = _serialize([rest])
+    return {name: items for name, items in pieces.items() if items}
+
+
+def join(pieces: _Pieces) -> Task:
+    """Return the task that has these pieces."""
+    task = Task.FromString(pieces["task"][0])
+    for data in pieces.get("status", ()):
+        task.status.MergeFromString(data)
+    for data in pieces.get("metadata", ()):
+        task.metadata.MergeFromString(data)
+    for data in pieces.get("history", ()):
+        task.history.add().MergeFromString(data)
+    while found := pieces.get(f"artifact/{len(task.artifacts)}"):
+        artifact = Artifact.FromString(found[0])
+        for data in pieces.get(f"parts/{len(task.artifacts)}", ()):
+            artifact.parts.add().MergeFromString(data)
+        task.artifacts.append(artifact)
+    return task
+
+
+def _difference(old: _Pieces, new: _Pieces) -> list[_Splice]:
+    """Return the splices that turn `old` into `new`."""
+    splices = []
+    for name in old | new:
+        before, after = old.get(name, []), new.get(name, [])
+        if before != after:
+            unequal = (index for index, (one, other) in enumerate(zip(before, after, strict=False)) if one != other)
+            kept = next(unequal, min(len(before), len(after)))
+            splices.append((name, kept, after[kept:]))
+    return splices
+
+
+def _apply_splices(pieces: _Pieces, splices: Iterable[_Splice]) -> None:
+    """Apply splices, in place."""
+    for name, kept, items in splices:
+        pieces.setdefault(name, [])[kept:] = items
+        if not pieces[name]:
+            del pieces[name]
+
+
+def pieces_size_bytes(lists: Iterable[Sequence[bytes]]) -> int:
+    """Return about the size of lists of items."""
+    return sum(sum(map(len, items)) + (len(items) + 1) * _ITEM_BYTES for items in lists)
+
+
+def _serialize(messages: Iterable[Message]) -> list[bytes]:
+    return [message.SerializeToString(deterministic=True) for message in messages]

@@ -16,8 +16,8 @@ from tallystick._client import Client
 from tallystick._util.shield import shield
 from tallystick.integrations._connection import Connected, Connection, Store
 from tallystick.integrations._values import unpack
-from tallystick.integrations.google_adk import _reads, _writes
-from tallystick.integrations.google_adk._layout import Names, SessionKey, Version
+from tallystick.integrations.google_adk import _sessions
+from tallystick.integrations.google_adk._sessions import Names, SessionKey, Version
 
 
 class TallystickSessionService(Connected, BaseSessionService):
@@ -56,13 +56,13 @@ class TallystickSessionService(Connected, BaseSessionService):
             AlreadyExistsError: the user has a session with this id. Nothing was changed.
         """
         key = SessionKey(app_name, user_id, (session_id or "").strip() or new_uuid())
-        stored, now = _writes.as_json(state or {}), get_time()
+        stored, now = _sessions.as_json(state or {}), get_time()
 
         async def create(client: Client) -> Session:
-            version = await _writes.create(client, self._names, key, stored, now)
-            merged = stored | await _reads.shared_state(client, self._names, key)
+            version = await _sessions.create(client, self._names, key, stored, now)
+            merged = stored | await _sessions.shared_state(client, self._names, key)
             session = Session(id=key.session_id, app_name=app_name, user_id=user_id, state=merged, last_update_time=now)
-            _reads.set_version(session, version)
+            _sessions.set_version(session, version)
             return session
 
         return await self._connection.call(create)
@@ -76,22 +76,24 @@ class TallystickSessionService(Connected, BaseSessionService):
             config: selects the events from `after_timestamp` on, and of these the last `num_recent_events`.
         """
         key, selected = _key(app_name, user_id, session_id), config or GetSessionConfig()
-        return await self._connection.call(lambda client: _reads.read_session(client, self._names, key, selected))
+        return await self._connection.call(lambda client: _sessions.read_session(client, self._names, key, selected))
 
     async def list_sessions(self, *, app_name: str, user_id: str | None = None) -> ListSessionsResponse:
         """Return the sessions of a user, or of all users, with state and without events; last updated last."""
-        found = await self._connection.call(lambda client: _reads.list_sessions(client, self._names, app_name, user_id))
+        found = await self._connection.call(
+            lambda client: _sessions.list_sessions(client, self._names, app_name, user_id)
+        )
         return ListSessionsResponse(sessions=found)
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
         """Delete a session with its events, if it exists. The state of its app and its user stays."""
         key = _key(app_name, user_id, session_id)
-        await self._connection.call(lambda client: _writes.delete(client, self._names, key))
+        await self._connection.call(lambda client: _sessions.delete(client, self._names, key))
 
     async def get_user_state(self, *, app_name: str, user_id: str) -> dict[str, Any]:
         """Return the state of a user, with keys that lack the prefix `user:`."""
         name = self._names.user(app_name, user_id)
-        state = await self._connection.call(lambda client: _reads.agent_state(client, name))
+        state = await self._connection.call(lambda client: _sessions.agent_state(client, name))
         return {key.removeprefix(State.USER_PREFIX): value for key, value in state.items()}
 
     async def append_event(self, session: Session, event: Event) -> Event:
@@ -130,20 +132,20 @@ class TallystickSessionService(Connected, BaseSessionService):
         key = _key(session.app_name, session.user_id, session.id)
 
         async def store(client: Client) -> Version:
-            version = _reads.version_of(session) or await self._find_version(client, key, session)
-            return await _writes.append(client, self._names, key, version, events)
+            version = _sessions.version_of(session) or await self._find_version(client, key, session)
+            return await _sessions.append(client, self._names, key, version, events)
 
         async with self._locks.setdefault((id(asyncio.get_running_loop()), id(session)), asyncio.Lock()):
-            _reads.set_version(session, await self._connection.call(store))
+            _sessions.set_version(session, await self._connection.call(store))
             session.last_update_time = events[-1].timestamp
             for event in events:
                 await super().append_event(session, event)
 
     async def _find_version(self, client: Client, key: SessionKey, session: Session) -> Version:
         """Return the stored version for a session object that has none, such as one from JSON, if it is current."""
-        found = await _reads.read_head(client, self._names, key)
+        found = await _sessions.read_head(client, self._names, key)
         if found is None:
-            raise _writes.not_found(key)
+            raise _sessions.not_found(key)
         head, version = found
         if "last_event_id" not in head:
             return version
@@ -151,7 +153,7 @@ class TallystickSessionService(Connected, BaseSessionService):
         has_last = any(event.id == last_id for event in reversed(session.events))
         if has_last or (not session.events and head["update_time"] <= session.last_update_time):
             return version
-        raise _writes.stale(key)
+        raise _sessions.stale(key)
 
 
 def _key(app_name: str, user_id: str, session_id: str) -> SessionKey:

@@ -3,10 +3,17 @@
 from tallystick.integrations._versions import requires
 
 with requires("langgraph", {"langgraph": ("1.2.0", "1.3.6"), "langgraph-checkpoint": ("4.1.0", "4.4.2")}):
+    from tallystick.integrations.langgraph.copying import (
+        ItemsCopied,
+        ThreadCopied,
+        acopy_items,
+        acopy_threads,
+        alist_threads,
+        copy_items,
+        copy_threads,
+        list_threads,
+    )
     from tallystick.integrations.langgraph.effects import aonce, once
-    from tallystick.integrations.langgraph.moving import ThreadCopied, acopy_threads, copy_threads
-    from tallystick.integrations.langgraph.moving_items import ItemsCopied, acopy_items, copy_items
-    from tallystick.integrations.langgraph.moving_threads import alist_threads, list_threads
     from tallystick.integrations.langgraph.saver import TallystickSaver
     from tallystick.integrations.langgraph.store import TallystickStore
 

@@ -20,7 +20,7 @@ from tallystick._client import Client
 from tallystick._util.shield import shield
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.integrations._connection import Connection
-from tallystick.integrations.langgraph import interrupts, listing, reading, values
+from tallystick.integrations.langgraph import interrupts, reading, values
 from tallystick.integrations.langgraph.names import Names, Place
 from tallystick.integrations.langgraph.reading import Found
 from tallystick.integrations.langgraph.state import Cache
@@ -157,7 +157,7 @@ class Claim:
         """Return the interrupts of a failed task that its subgraphs have not answered."""
         below = [
             each
-            for each, _ in await listing.places(client, self._names, place.thread_id)
+            for each, _ in await reading.places(client, self._names, place.thread_id)
             if task_id in each.ns and ":" not in each.ns.rpartition(task_id)[2]
         ]
         if not below:

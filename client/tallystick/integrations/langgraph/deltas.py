@@ -11,7 +11,8 @@ from typing import Final, TypeAlias
 
 from tallystick._client import Client
 from tallystick.errors import Compacted
-from tallystick.integrations.langgraph import reading, runs, writes
+from tallystick.integrations._langgraph_format import used_by
+from tallystick.integrations.langgraph import reading, writes
 from tallystick.integrations.langgraph.history import Entry, History
 from tallystick.integrations.langgraph.state import Recent, State, channels_of
 from tallystick.integrations.langgraph.values import Value
@@ -89,7 +90,7 @@ async def _replay(client: Client, known: Known, last: Entry, chain: list[tuple[E
             snapshots.update({name: start.snapshots[name] for name in stored})
         groups = await known.history.all_groups(client, entry.id, oldest)
         if any(not channels.isdisjoint(group["channels"]) for group in groups):
-            found += await writes.resolve(client, runs.used_by(child.stored, groups), channels)
+            found += await writes.resolve(client, used_by(child.stored, groups), channels)
     known.starts = starts
     return snapshots, found
 

@@ -22,7 +22,7 @@ from tallystick._model.log import Consistency
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unavailable
 from tallystick.integrations._connection import Connection
-from tallystick.integrations.langgraph import reading, refusals
+from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.saver import TallystickSaver
@@ -146,7 +146,7 @@ def _task() -> _Task:
             by_id.setdefault(checkpoint_id, ns)
     names, connection = saver._names, saver._connection  # noqa: SLF001 - both are parts of one integration
     checkpoints = [(names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
-    return _Task(connection, configurable["__pregel_task_id"], checkpoints, refusals.of_run())
+    return _Task(connection, configurable["__pregel_task_id"], checkpoints, runs.errors_of_run())
 
 
 async def _newest_id(client: Client, agent: str) -> str:

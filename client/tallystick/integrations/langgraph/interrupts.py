@@ -28,7 +28,6 @@ from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations._conversations.msgpack import unpack_plain
 from tallystick.integrations.langgraph import checkpoints, reading, values, writes
-from tallystick.integrations.langgraph.approvals import approval_schema
 from tallystick.integrations.langgraph.names import Place
 from tallystick.integrations.langgraph.state import Cache, read_state
 from tallystick.integrations.langgraph.writes import TaskWrites
@@ -45,12 +44,22 @@ from tallystick.runs.questions import (
 
 HIDDEN: Final = "(encrypted: read it with the graph's get_state)"
 """The text of questions if checkpoints are encrypted."""
-
 _NO_OUTPUT: Final = frozenset({*WRITES_IDX_MAP, "__error_source_node__"})
 _PART_BYTES: Final = QUESTION_BYTES // 2 - 1024
 _SHOWN_CHARS: Final = 2000
 _AT_ONCE: Final = 4
 """Questions in one command; they may be large."""
+_TEXT: Final = {"type": "string"}
+_ACTION: Final = {
+    "type": "object",
+    "properties": {"name": _TEXT, "args": {"type": "object"}},
+    "required": ["name", "args"],
+}
+_FURTHER_FIELDS: Final[Mapping[str, Mapping[str, Any]]] = {
+    "edit": {"properties": {"edited_action": _ACTION}, "required": ["edited_action"]},
+    "reject": {"properties": {"message": {"type": ["string", "null"]}}},
+    "respond": {"properties": {"message": _TEXT}, "required": ["message"]},
+}
 
 
 def waiting(pending: Iterable[PendingWrite]) -> dict[str, list[Interrupt]]:
@@ -237,3 +246,39 @@ async def _end(client: Client, place: Place, question_ids: Iterable[str]) -> Non
     async with client.transaction() as team:
         for question_id in question_ids:
             team.agent(question_log(place.graph_agent, question_id)).delete(missing_ok=True)
+
+
+def approval_schema(value: Any) -> dict[str, Any] | None:
+    """Return the schema of the answer if the value of an interrupt asks for decisions on tool calls, and else None.
+
+    LangGraph stores an answer before the middleware reads it, so one that does not fit would fail every later attempt
+    too.
+    """
+    if not isinstance(value, Mapping):
+        return None
+    try:
+        actions, configs = value["action_requests"], value["review_configs"]
+        allowed = {config["action_name"]: config["allowed_decisions"] for config in configs}
+        decisions = [_decision(allowed[action["name"]]) for action in actions]
+    except (LookupError, TypeError):
+        return None
+    if not decisions:
+        return None
+    listed = {"type": "array", "prefixItems": decisions, "minItems": len(decisions), "maxItems": len(decisions)}
+    return {
+        "description": 'A decision for each tool call, in their order, such as {"decisions": [{"type": "approve"}]}',
+        "type": "object",
+        "properties": {"decisions": listed},
+        "required": ["decisions"],
+    }
+
+
+def _decision(allowed: list[str]) -> dict[str, Any]:
+    schema = {"type": "object", "properties": {"type": {"enum": list(allowed)}}, "required": ["type"]}
+    # Unlike `oneOf`, conditions give an error that names the field.
+    conditions = [
+        {"if": {"properties": {"type": {"const": kind}}, "required": ["type"]}, "then": fields}
+        for kind, fields in _FURTHER_FIELDS.items()
+        if kind in allowed
+    ]
+    return {**schema, "allOf": conditions} if conditions else schema

@@ -11,22 +11,24 @@ configs of all later calls from it, so loading leaves the `Run` there. Calls wit
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from langchain_core.runnables import RunnableConfig
 
-from tallystick.integrations.langgraph.names import digest
+from tallystick.errors import TallystickError
+from tallystick.integrations._langgraph_format import group_key, used_by
 
 _KEY: Final = "__pregel_tallystick_run"
 """LangGraph leaves keys with this prefix out of streams and metadata."""
-
 _OF_LANGGRAPH: Final = frozenset({"tags", "metadata", "callbacks", "recursion_limit"})
 """The keys that LangGraph adds when it copies the config of a caller."""
-
 _LOADED_GROUPS: Final = 10_000
 """A checkpoint names at most so many loaded groups. After a load of more, all groups of its parent count."""
+_errors: ContextVar[list[TallystickError] | None] = ContextVar("errors", default=None)
 
 
 @dataclass(slots=True)
@@ -61,7 +63,7 @@ class Run:
         return {"run": self.tag} if parent and parent == self.stored else {}
 
 
-def may_write(config: RunnableConfig) -> bool:
+def is_from_langgraph(config: RunnableConfig) -> bool:
     """Return whether LangGraph made this config, and so may write with it after loading."""
     return config.keys() >= _OF_LANGGRAPH
 
@@ -69,7 +71,7 @@ def may_write(config: RunnableConfig) -> bool:
 def begin(config: RunnableConfig, run: Run) -> None:
     """Leave a run in the config with which LangGraph has loaded a thread. Any other config stays as it is."""
     # `get_state` returns its config if the thread is empty, so that only the config of an invocation may change then.
-    if may_write(config) and (run.loaded or "__pregel_runtime" in config["configurable"]):
+    if is_from_langgraph(config) and (run.loaded or "__pregel_runtime" in config["configurable"]):
         config["configurable"][_KEY] = run
 
 
@@ -81,15 +83,7 @@ def of(config: RunnableConfig, agent: str) -> Run | None:
 
 def keys_of(groups: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return the keys by which a checkpoint names groups of writes."""
-    return sorted(set(map(_key, groups)))
-
-
-def used_by(child: Mapping[str, Any], groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return those groups of a checkpoint that a child was made from; all, if it does not say."""
-    if "run" not in child:
-        return groups
-    saw = set(child.get("saw", ()))
-    return [group for group in groups if group.get("run") == child["run"] or (saw and _key(group) in saw)]
+    return sorted(set(map(group_key, groups)))
 
 
 def not_refused(children: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -103,5 +97,29 @@ def not_refused(children: list[dict[str, Any]], groups: list[dict[str, Any]]) ->
     return [group for group in groups if id(group) in used or "run" not in group or "fork" in group]
 
 
-def _key(group: Mapping[str, Any]) -> str:
-    return digest(f"{group.get('run', '')} {min(group['indexes'][0], 0)} {group['task']}")[:12]
+# Let the nodes of a run learn that one of its checkpoints was not stored, so that they do not wait for a later one.
+#
+# LangGraph loads a thread, and then runs nodes and stores checkpoints in copies of that context. If this fails to
+# connect them, a node only waits longer.
+
+
+def forget_errors() -> None:
+    """Forget the errors of earlier runs in this context."""
+    _errors.set([])
+
+
+def errors_of_run() -> list[TallystickError]:
+    """Return the list that gets the first error of this run."""
+    errors = _errors.get()
+    return [] if errors is None else errors
+
+
+@contextmanager
+def recording_errors() -> Iterator[None]:
+    """Record an error of the block for this run."""
+    try:
+        yield
+    except TallystickError as error:
+        errors = errors_of_run()
+        errors[:] = errors or [error]
+        raise

@@ -34,7 +34,6 @@ from tallystick.integrations.langgraph import (
     deltas,
     interrupts,
     reading,
-    refusals,
     removal,
     runs,
     values,
@@ -42,9 +41,8 @@ from tallystick.integrations.langgraph import (
 from tallystick.integrations.langgraph.claims import Claim
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, parent_id, rule_of
 from tallystick.integrations.langgraph.in_flight import InFlight
-from tallystick.integrations.langgraph.listing import Listing
 from tallystick.integrations.langgraph.names import PREFIX, Names, Place
-from tallystick.integrations.langgraph.reading import Found
+from tallystick.integrations.langgraph.reading import Found, Listing
 from tallystick.integrations.langgraph.state import Cache, Recent
 from tallystick.integrations.langgraph.writes import TaskWrites
 
@@ -154,7 +152,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             Conflict: the parent is not the newest checkpoint, and `get_tuple` did not load it as an older one.
         """
         place = self._place(config)
-        with refusals.recording(), self._in_flight.writing(place.agent):
+        with runs.recording_errors(), self._in_flight.writing(place.agent):
             return self._connection.run(self._put(place, config, checkpoint, metadata, new_versions))
 
     async def aput(
@@ -166,7 +164,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """Do the same as `put`."""
         place = self._place(config)
-        with refusals.recording(), self._in_flight.writing(place.agent):
+        with runs.recording_errors(), self._in_flight.writing(place.agent):
             return await self._connection.call(self._put(place, config, checkpoint, metadata, new_versions))
 
     def put_writes(
@@ -358,12 +356,12 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
     def _get(self, place: Place, config: RunnableConfig, blocked_thread: int | None) -> Work[Found | None]:
         if not place.ns:
-            refusals.begin_run()
+            runs.forget_errors()
         return lambda client: self._in_flight.after_writes(
             place.agent,
             partial(reading.get, client, self._cache, place.agent, checkpoint_id_of(config)),
             blocked_thread=blocked_thread,
-            until_quiet=runs.may_write(config),
+            until_quiet=runs.is_from_langgraph(config),
         )
 
     def _loaded(self, place: Place, config: RunnableConfig, found: Found | None) -> CheckpointTuple | None:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import re
 import threading
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, TypeAlias
+from dataclasses import dataclass, field
+from datetime import date, time
+from enum import Enum
+from typing import Any, Final, TypeAlias
+from uuid import UUID
 
 from langgraph.store.base import (
     BaseStore,
@@ -21,33 +26,33 @@ from langgraph.store.base import (
     Result,
     SearchOp,
     TTLConfig,
+    ensure_embeddings,
+    get_text_at_path,
 )
 
 from tallystick._client import Client
+from tallystick._model.secret import Secret
 from tallystick.errors import Invalid, Reason, TallystickError
 from tallystick.integrations._connection import Connected, Connection, Done, Store
 from tallystick.integrations.langgraph import store_writes
-from tallystick.integrations.langgraph.store_index import Embedded, Index
 from tallystick.integrations.langgraph.store_listings import CACHE_BYTES, Listings
 from tallystick.integrations.langgraph.store_reads import Reader
 from tallystick.integrations.langgraph.store_records import PREFIX_CHARS, Vectors
-from tallystick.integrations.langgraph.store_values import as_json
 from tallystick.integrations.langgraph.store_writes import Put
 
 READS_AT_ONCE: Final = 16
 """Reads of one batch that run at a time."""
 SWEEP_MINUTES: Final = 5.0
 """The default time between sweeps."""
-
 Times: TypeAlias = Mapping[tuple[tuple[str, ...], str], tuple[int, int]]
 """When items that are moved from another store were created and updated, by their namespace and key."""
-
 _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{PREFIX_CHARS - 1}}}")
 _NO_QUERY: Final = (
     "this TallystickStore has no vector index, so `query` is ignored: the results are those of the namespace and "
     "`filter`, the last written first, without a score. To search by meaning, create the store with `index=`"
 )
 _log: Final = logging.getLogger("tallystick")
+_PLAIN: Final = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 class TallystickStore(Connected, BaseStore):
@@ -97,7 +102,7 @@ class TallystickStore(Connected, BaseStore):
             )
         self.ttl_config = ttl
         self.index_config = index
-        self._index = Index(index) if index else None
+        self._index = _Index(index) if index else None
         self.embeddings = None if self._index is None else self._index.embeddings
         self._prefix = prefix
         self._listings = Listings(prefix, max(cache_bytes, 0))
@@ -152,20 +157,20 @@ class TallystickStore(Connected, BaseStore):
 
     def _checked(self, ops: Iterable[Op]) -> list[Op]:
         """Check all operations before any runs, and convert their values. The errors are those of LangGraph."""
-        checked = [_converted(op) for op in ops]
+        checked = [_checked(op) for op in ops]
         if self._index is None and any(isinstance(op, SearchOp) and op.query for op in checked):
             warnings.warn(_NO_QUERY, stacklevel=4)
         return checked
 
     def _batch(self, ops: Sequence[Op], times: Times) -> list[Result]:
-        embedded = Embedded() if self._index is None else self._index.embed(ops)
+        embedded = _Embedded() if self._index is None else self._index.embed(ops)
         return self._connection.run(lambda client: self._run(client, ops, embedded, times))
 
     async def _abatch(self, ops: Sequence[Op], times: Times) -> list[Result]:
-        embedded = Embedded() if self._index is None else await self._index.aembed(ops)
+        embedded = _Embedded() if self._index is None else await self._index.aembed(ops)
         return await self._connection.call(lambda client: self._run(client, ops, embedded, times))
 
-    async def _run(self, client: Client, ops: Sequence[Op], embedded: Embedded, times: Times) -> list[Result]:
+    async def _run(self, client: Client, ops: Sequence[Op], embedded: _Embedded, times: Times) -> list[Result]:
         reader = Reader(client, self._listings, embedded.queries)
         results: list[Result] = [None] * len(ops)
         reads = [(index, op) for index, op in enumerate(ops) if not isinstance(op, PutOp)]
@@ -244,7 +249,7 @@ async def _read(reader: Reader, op: GetOp | SearchOp | ListNamespacesOp) -> Resu
     return await reader.namespaces(op)
 
 
-def _converted(op: Op) -> Op:
+def _checked(op: Op) -> Op:
     """Check an operation, and return it with JSON as its value or filter."""
     if isinstance(op, GetOp | PutOp):
         _check_item(op)
@@ -288,3 +293,135 @@ def _check_labels(namespace: Sequence[object]) -> None:
     # A string would be taken for one label per character.
     if isinstance(namespace, str) or not all(isinstance(label, str) for label in namespace):
         raise InvalidNamespaceError('a namespace is a tuple of strings, such as ("users",)')
+
+
+# The `index` of a store: which texts of a batch are embedded. The model runs in the caller's thread or event loop.
+
+
+@dataclass(frozen=True, slots=True)
+class _Embedded:
+    """The vectors of a batch: of its queries by their text, and of its items by their namespace and key."""
+
+    queries: Mapping[str, Vectors] = field(default_factory=dict)
+    items: Mapping[tuple[tuple[str, ...], str], Vectors] = field(default_factory=dict)
+
+
+class _Index:
+    """Embeds queries and the fields of items.
+
+    Raises:
+        ImportError: NumPy is not installed.
+        ValueError: the configuration is not valid.
+    """
+
+    def __init__(self, config: IndexConfig) -> None:
+        try:
+            from tallystick.integrations.langgraph.store_ranking import to_vectors
+        except ModuleNotFoundError as error:
+            raise ImportError("TallystickStore(index=...) needs NumPy: pip install numpy", name="numpy") from error
+        options: Mapping[str, Any] = config
+        if (distance := options.get("distance_type", "cosine")) != "cosine":
+            raise ValueError(f"TallystickStore ranks by cosine similarity, and has no distance_type {distance!r}")
+        self.embeddings = ensure_embeddings(options.get("embed"))
+        self._to_vectors = to_vectors
+        self._dims: int | None = options.get("dims")
+        self._fields = _listed(options.get("fields") or options.get("text_fields") or "$")  # SQLite's store has both
+
+    def embed(self, ops: Sequence[Op]) -> _Embedded:
+        """Embed the texts of a batch, each once.
+
+        Raises:
+            ValueError: the model's results do not fit the texts or `dims`.
+        """
+        queries, by_item = _queries(ops), self._texts(ops)
+        texts = _distinct(by_item.values())
+        of_texts = self.embeddings.embed_documents(texts) if texts else []
+        return self._assigned({each: self.embeddings.embed_query(each) for each in queries}, by_item, of_texts)
+
+    async def aembed(self, ops: Sequence[Op]) -> _Embedded:
+        """Do the same as `embed`."""
+        queries, by_item = _queries(ops), self._texts(ops)
+        texts = _distinct(by_item.values())
+        of_texts = await self.embeddings.aembed_documents(texts) if texts else []
+        of_queries = await asyncio.gather(*map(self.embeddings.aembed_query, queries))
+        return self._assigned(dict(zip(queries, of_queries, strict=True)), by_item, of_texts)
+
+    def _texts(self, ops: Sequence[Op]) -> dict[tuple[tuple[str, ...], str], list[str]]:
+        last = {(tuple(op.namespace), op.key): op for op in ops if isinstance(op, PutOp)}
+        found = {}
+        for item, op in last.items():
+            if op.value is not None and op.index is not False:
+                value = _without_bytes(op.value)
+                paths = self._fields if op.index is None else _listed(op.index)
+                found[item] = _distinct(get_text_at_path(value, path) for path in paths)
+        return found
+
+    def _assigned(
+        self,
+        queries: Mapping[str, Sequence[float]],
+        by_item: Mapping[tuple[tuple[str, ...], str], list[str]],
+        of_texts: Sequence[Sequence[float]],
+    ) -> _Embedded:
+        texts = _distinct(by_item.values())
+        if len(of_texts) != len(texts):
+            raise ValueError(f"`embed` returned {len(of_texts)} vectors for {len(texts)} texts")
+        by_text = dict(zip(texts, of_texts, strict=True))
+        return _Embedded(
+            {query: self._to_vectors([numbers], self._dims) for query, numbers in queries.items()},
+            {item: self._to_vectors([by_text[t] for t in own], self._dims) for item, own in by_item.items() if own},
+        )
+
+
+def _queries(ops: Sequence[Op]) -> list[str]:
+    return list(dict.fromkeys(op.query for op in ops if isinstance(op, SearchOp) and op.query))
+
+
+def _distinct(groups: Iterable[Iterable[str]]) -> list[str]:
+    return list(dict.fromkeys(text for group in groups for text in group))
+
+
+def _listed(paths: str | Iterable[str]) -> list[str]:
+    return [paths] if isinstance(paths, str) else list(paths)
+
+
+def _without_bytes(value: Any) -> Any:
+    """Bytes have no text, and LangGraph's function for the text of a field would fail at them."""
+    if isinstance(value, Mapping):
+        return {key: _without_bytes(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_bytes(each) for each in value]
+    return None if isinstance(value, bytes) else value
+
+
+# Convert the values of items to JSON, as LangGraph's SQLite and Postgres stores do.
+
+
+def as_json(value: Any) -> Any:
+    """Return a copy with text for dates, times and UUIDs, values for enums, and dicts for dataclasses.
+
+    Any other object stays in it, and is refused when it is stored.
+
+    Raises:
+        Invalid: `TOO_DEEP`, the value contains itself.
+    """
+    try:
+        return _to_json(value)
+    except RecursionError:
+        raise Invalid("the value contains itself, or is nested too deeply for Python", reason=Reason.TOO_DEEP) from None
+
+
+def _to_json(value: Any) -> Any:
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, Mapping):
+        return dict(zip(value, map(_to_json, value.values()), strict=True))
+    if isinstance(value, list | tuple):
+        return list(map(_to_json, value))
+    if isinstance(value, Enum):
+        return _to_json(value.value)
+    if isinstance(value, date | time | UUID):
+        return str(value) if isinstance(value, UUID) else value.isoformat()
+    if dataclasses.is_dataclass(value) and not isinstance(value, type | Secret):
+        names = [each.name for each in dataclasses.fields(value) if not each.name.startswith("_")]
+        return {name: _to_json(getattr(value, name)) for name in names}
+    return value

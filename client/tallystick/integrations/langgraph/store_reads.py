@@ -5,14 +5,14 @@ from __future__ import annotations
 import bisect
 import contextlib
 import itertools
-from collections.abc import AsyncGenerator, Iterable, Mapping
-from typing import TypeAlias
+import operator
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, TypeAlias
 
-from langgraph.store.base import GetOp, Item, ListNamespacesOp, SearchItem, SearchOp
+from langgraph.store.base import GetOp, Item, ListNamespacesOp, MatchCondition, SearchItem, SearchOp
 
 from tallystick._client import Client
 from tallystick.integrations._values import unpack, unpack_all
-from tallystick.integrations.langgraph.store_filters import WILDCARD, Test, compile_filter, has_match
 from tallystick.integrations.langgraph.store_listings import Listing, Listings
 from tallystick.integrations.langgraph.store_records import (
     HEAD,
@@ -28,6 +28,14 @@ from tallystick.integrations.langgraph.store_records import (
 )
 
 _Scored: TypeAlias = tuple[float | None, Record]
+_Test: TypeAlias = Callable[[Any], bool]
+_WILDCARD: Final = "*"
+_ORDERS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
+    "$gt": operator.gt,
+    "$gte": operator.ge,
+    "$lt": operator.lt,
+    "$lte": operator.le,
+}
 
 
 class Reader:
@@ -55,7 +63,7 @@ class Reader:
 
     async def search(self, op: SearchOp) -> list[SearchItem]:
         """Return a page of items: the most similar to the query first, and otherwise the last written."""
-        test = compile_filter(op.filter) if op.filter else None
+        test = _compile_filter(op.filter) if op.filter else None
         query, count = self._queries.get(op.query or ""), op.offset + op.limit
         best: list[_Scored] = []
         async with contextlib.aclosing(self._listings.parts(self._client, tuple(op.namespace_prefix))) as parts:
@@ -74,11 +82,11 @@ class Reader:
         """Return a page of the namespaces that have items, in order."""
         conditions = op.match_conditions or ()
         first = next((each.path for each in conditions if each.match_type == "prefix"), ())
-        below = tuple(itertools.takewhile(lambda label: label != WILDCARD, first))
+        below = tuple(itertools.takewhile(lambda label: label != _WILDCARD, first))
         best: list[tuple[str, ...]] = []
         async with contextlib.aclosing(heads(self._client, self._prefix, below)) as listed:
             async for head in listed:
-                if head.is_expired(self._time_us) or not all(has_match(head.namespace, each) for each in conditions):
+                if head.is_expired(self._time_us) or not all(_has_match(head.namespace, each) for each in conditions):
                     continue
                 namespace = head.namespace[: op.max_depth]
                 place = bisect.bisect_left(best, namespace)
@@ -87,7 +95,7 @@ class Reader:
                     del best[op.offset + op.limit :]
         return best[op.offset :]
 
-    async def _first(self, candidates: Iterable[_Scored], test: Test | None, count: int) -> list[_Scored]:
+    async def _first(self, candidates: Iterable[_Scored], test: _Test | None, count: int) -> list[_Scored]:
         """Return the first items that have not expired and that pass the test."""
         found: list[_Scored] = []
         for candidate in candidates:
@@ -126,3 +134,69 @@ async def heads(client: Client, prefix: str, below: tuple[str, ...] = ()) -> Asy
         async for each in states:
             if (head := await read_head(client, prefix, each.name, each.seq, each.state)) is not None:
                 yield head
+
+
+# The filters of a store's `search`, and the conditions of its `list_namespaces`.
+
+
+def _compile_filter(wanted: Mapping[str, Any]) -> _Test:
+    """Return a test for the values of items. A missing field counts as None. `wanted` is a result of `as_json`.
+
+    Raises:
+        ValueError: an unknown operator, as in LangGraph's stores.
+    """
+    tests = [(name, _compile_condition(each)) for name, each in wanted.items()]
+    return lambda value: isinstance(value, dict) and all(test(_field(value, name)) for name, test in tests)
+
+
+def _has_match(namespace: Sequence[str], condition: MatchCondition) -> bool:
+    """Return whether a namespace begins or ends as the condition requires."""
+    count = len(condition.path)
+    if len(namespace) < count:
+        return False
+    labels = namespace[:count] if condition.match_type == "prefix" else namespace[len(namespace) - count :]
+    return all(wanted in (_WILDCARD, label) for wanted, label in zip(condition.path, labels, strict=True))
+
+
+def _compile_condition(wanted: Any) -> _Test:
+    if isinstance(wanted, Mapping):
+        if not any(str(name).startswith("$") for name in wanted):
+            return _compile_filter(wanted)
+        tests = [_operator(name, operand) for name, operand in wanted.items()]
+        return lambda value: all(test(value) for test in tests)
+    if isinstance(wanted, list):
+        each = [_compile_condition(element) for element in wanted]
+        return lambda value: (
+            isinstance(value, list)
+            and len(value) == len(each)
+            and all(test(element) for test, element in zip(each, value, strict=True))
+        )
+    return lambda value: bool(value == wanted)
+
+
+def _operator(name: str, operand: Any) -> _Test:
+    if name in _ORDERS:
+        return lambda value: _is_in_order(_ORDERS[name], value, operand)
+    if name not in ("$eq", "$ne"):
+        raise ValueError(f"Unsupported operator: {name}. A filter has $eq, $ne, {', '.join(_ORDERS)}")
+    return lambda value: bool(value == operand) is (name == "$eq")
+
+
+def _is_in_order(compare: Callable[[Any, Any], bool], value: Any, operand: Any) -> bool:
+    """Compare two texts as texts, and all else as numbers. A value that is neither does not match."""
+    if isinstance(value, str) and isinstance(operand, str):
+        return compare(value, operand)
+    try:
+        return compare(*(float(each) if isinstance(each, str) else each + 0 for each in (value, operand)))
+    except (TypeError, ValueError):
+        return False
+
+
+def _field(value: dict[str, Any], name: str) -> Any:
+    """Return the field of this name; without one, a name with periods is a path, as in the SQLite store."""
+    if name in value:
+        return value[name]
+    found: Any = value
+    for part in str(name).split("."):
+        found = found.get(part) if isinstance(found, dict) else None
+    return found

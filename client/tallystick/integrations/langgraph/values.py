@@ -22,6 +22,7 @@ from langgraph.checkpoint.serde.event_hooks import SerdeEvent, register_serde_ev
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
 from tallystick.errors import Invalid
+from tallystick.integrations._langgraph_format import ZLIB_DICTIONARY
 
 _ONLY_PLAIN: Final = (
     ormsgpack.OPT_NON_STR_KEYS
@@ -34,11 +35,6 @@ _ONLY_PLAIN: Final = (
 )
 
 _WINDOW_BITS: Final = -12
-_USUAL_BYTES: Final = (
-    b"msgpack\0\x87\xa1v\x04\xa2ts\xd9 20+00:00\xa2id\xd9$\xaechannel_values\x80\xb0channel_versions\xadversions_seen"
-    b"\xa9__input__\x80\xb0updated_channels\xa8messagesbranch:to:\xa9__start__\xd9)000000000000000000000000000000"
-)
-"""The dictionary for `compressed`. It is part of the stored format."""
 
 
 def _name(kind: type) -> str:
@@ -75,7 +71,7 @@ def dump(serde: SerializerProtocol, value: object) -> bytes:
 
 def compressed(blob: bytes) -> bytes:
     """Return a shorter blob for a checkpoint without its values, which repeats names and versions."""
-    compressor = zlib.compressobj(wbits=_WINDOW_BITS, memLevel=4, zdict=_USUAL_BYTES)
+    compressor = zlib.compressobj(wbits=_WINDOW_BITS, memLevel=4, zdict=ZLIB_DICTIONARY)
     return min(blob, b"\0" + compressor.compress(blob) + compressor.flush(), key=len)
 
 
@@ -83,7 +79,7 @@ def load(serde: SerializerProtocol, blob: bytes) -> Any:
     """Return the value of a blob."""
     kind, _, data = blob.partition(b"\0")
     if not kind:
-        kind, _, data = zlib.decompressobj(_WINDOW_BITS, _USUAL_BYTES).decompress(data).partition(b"\0")
+        kind, _, data = zlib.decompressobj(_WINDOW_BITS, ZLIB_DICTIONARY).decompress(data).partition(b"\0")
     return serde.loads_typed((kind.decode(), data))
 
 

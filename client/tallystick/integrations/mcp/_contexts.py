@@ -11,10 +11,19 @@ from tallystick._model.binary import from_stored, to_stored
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason, Unavailable, Undecided
-from tallystick.integrations.mcp._failures import ToolError
 from tallystick.integrations.mcp._pages import list_page, part_at, value_page
 from tallystick.integrations.mcp._reads import Listing
-from tallystick.integrations.mcp._tool import Arguments, Number, Offset, Pointer, Record, Service, Tool, Value
+from tallystick.integrations.mcp._tool import (
+    Arguments,
+    Number,
+    Offset,
+    Pointer,
+    Record,
+    Service,
+    Tool,
+    ToolError,
+    Value,
+)
 
 if TYPE_CHECKING:
     from tallystick.contexts.context import Context

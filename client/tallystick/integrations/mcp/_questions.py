@@ -9,9 +9,8 @@ from pydantic import Field
 
 from tallystick._model.binary import from_stored, to_stored
 from tallystick.errors import Invalid, NotFound, Reason, Undecided
-from tallystick.integrations.mcp._failures import ToolError
 from tallystick.integrations.mcp._pages import list_page, part_at, time_text, value_page
-from tallystick.integrations.mcp._tool import Arguments, Limit, Offset, Pointer, Record, Service, Tool, Value
+from tallystick.integrations.mcp._tool import Arguments, Limit, Offset, Pointer, Record, Service, Tool, ToolError, Value
 from tallystick.runs.questions import Question
 
 _UNDECIDED: Final = "The answer may have been stored. Repeat the call: a question is answered only once."

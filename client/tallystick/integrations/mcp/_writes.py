@@ -14,9 +14,20 @@ from tallystick._model.binary import from_stored, to_stored
 from tallystick._model.log import Appended, Consistency, Mutation, Operation, Snapshot
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, Reason
-from tallystick.integrations.mcp._failures import ToolError, error_record, retried_with
 from tallystick.integrations.mcp._pages import shortened
-from tallystick.integrations.mcp._tool import Arguments, Number, OfAgent, Pointer, Record, Service, Tool, Value
+from tallystick.integrations.mcp._tool import (
+    Arguments,
+    Number,
+    OfAgent,
+    Pointer,
+    Record,
+    Service,
+    Tool,
+    ToolError,
+    Value,
+    error_record,
+    retried_with,
+)
 
 _RESERVED: Final = "tallystick."
 """Begins the names of agents that hold questions, whose answers must be checked."""
