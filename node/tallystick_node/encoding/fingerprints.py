@@ -1,4 +1,4 @@
-"""Give a client's command its idempotency key and its fingerprint, by which a retry is told from another request.
+"""Give a client's command its idempotency key, and the fingerprint that detects the reuse of a key.
 
 A fingerprint covers what the client asked for, and nothing that may differ between attempts. Fingerprints are stored,
 so they never change. Appends, checkpoints, steps and the deletion of an agent get theirs in `commands.encode_request`.
