@@ -319,7 +319,7 @@ GUARDS = (
         scripted(_split_votes, nodes=5, make_cluster=partial(SimCluster, election_timeout_max_s=0.8)),
         (*LOST, "leaders"),
         fault=6,
-        seeds=(15,),
+        seeds=(8,),
     ),
     Guard(
         "applied-once",
