@@ -393,7 +393,7 @@ def _sort_timers(
         elif (frame := _frame_of(timer, task)) is None:
             found.waking.append(timer)
         elif process is None:
-            will_renew = frame.f_code is _RENEWS and not _is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
+            will_renew = frame.f_code is _RENEWS and not is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
             (found.renewals if will_renew else found.waking).append(timer)
         elif frame.f_code in _PERIODIC:
             found.periodic[timer] = _PERIODIC[frame.f_code](nodes[process.name])
@@ -431,7 +431,7 @@ def _is_timeout(timer: ScheduledCall) -> bool:
     return isinstance(getattr(timer.callback, "__self__", None), asyncio.Timeout)
 
 
-def _is_cut_off(calls: Calls, is_unreachable: Callable[[str, str], bool]) -> bool:
+def is_cut_off(calls: Calls, is_unreachable: Callable[[str, str], bool]) -> bool:
     """Return whether a client has no connection, and cannot open one."""
     outside = calls.outside
     if not isinstance(outside, SimEnvironment):
@@ -455,7 +455,7 @@ def _futile_renewals(loop: SimLoop, is_unreachable: Callable[[str, str], bool]) 
             continue
         frames = frames_of(task)
         retrying = next((frame.f_locals for frame in frames if frame.f_code is _RETRIES), None)
-        if retrying and frames[-1].f_code in (_RETRIES, _CONNECTS) and _is_cut_off(retrying["self"], is_unreachable):
+        if retrying and frames[-1].f_code in (_RETRIES, _CONNECTS) and is_cut_off(retrying["self"], is_unreachable):
             deadlines_s[getattr(task, "_fut_waiter", task)] = retrying["retry"].deadline_s
     return {
         timer: deadline_s
