@@ -24,7 +24,7 @@ from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.versions import Since
 
-logger: Final = logging.getLogger(__name__)
+log: Final = logging.getLogger(__name__)
 
 
 class AccessServicer(calls.StoreServicer, access_pb2_grpc.AccessServiceServicer):
@@ -97,7 +97,7 @@ def report_missing_tls(active: ActiveRules) -> None:
 
     def report() -> None:
         if active.rules.mode is Mode.ENFORCE:
-            logger.error(
+            log.error(
                 "this node serves nobody: access rules are enforced, and without TLS no caller has an identity. "
                 "Start it with tls_ca, tls_cert and tls_key",
                 extra={"event": "access_without_tls"},

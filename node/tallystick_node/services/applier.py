@@ -47,7 +47,7 @@ class EntryApplier:
 
     Attributes:
         rules: always has the access document of the applied state. It changes before watchers and callers continue.
-        listeners: are told of events in this order, after the feed and before waiting calls.
+        listeners: get the events in this order, after the feed and before waiting calls.
     """
 
     def __init__(self, database: Database, feed: Feed, rules: ActiveRules | None = None) -> None:

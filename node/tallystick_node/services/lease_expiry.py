@@ -26,7 +26,7 @@ from tallystick_node.encoding.commands import batch_commands, encode_command
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.leases import LeaseQueries
 
-logger = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 TICK_S: Final = 0.25
 """Interval between checks. A lease ends up to this much late."""
@@ -173,7 +173,7 @@ class LeaseExpiryTask:
             for data in batch_commands(commands):
                 await self._log.propose(data, PROPOSE_TIMEOUT_S)
         except TallystickError as error:
-            logger.info(
+            log.info(
                 "could not expire leases; retrying",
                 extra={"event": "leases_not_expired", "count": len(due), "why": str(error)},
             )

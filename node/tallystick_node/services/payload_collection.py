@@ -18,7 +18,7 @@ from tallystick_node.encoding.commands import encode_command
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.payloads import PayloadQueries
 
-logger = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 LOOK_EVERY_S: Final = 30.0
 """Interval between checks in seconds, or a quarter of the grace time if that is shorter."""
@@ -76,7 +76,7 @@ class PayloadCollectionTask:
             try:
                 await self._log.propose(encode_command(command), PROPOSE_TIMEOUT_S)
             except TallystickError as error:
-                logger.info(
+                log.info(
                     "could not delete unused payloads; retrying",
                     extra={"event": "payloads_not_collected", "namespace": namespace, "why": str(error)},
                 )

@@ -86,21 +86,21 @@ class SchemaChecks:
         self._locks: dict[Target, tuple[asyncio.Lock, int]] = {}
 
     async def append(
-        self, appends: Sequence[RequestedAppend], deadline: float, decided: Sequence[AppendResult | Refused] = ()
+        self, appends: Sequence[RequestedAppend], deadline: float, earlier: Sequence[AppendResult | Refused] = ()
     ) -> list[AppendResult | Refused]:
         """Validate and commit appends; return a result or refusal for each, in order.
 
         Args:
             deadline: from `deadline_in`.
-            decided: the results of the first appends, if these were committed already.
+            earlier: the results of the first appends, if these were committed already.
 
         Raises:
             Unavailable: nothing was written.
             Undecided: some appends may have been committed; retry with the same keys.
         """
-        done = list(decided)
+        done = list(earlier)
         with undecided_once_any(done, len(appends)):
-            for (_, target), run in groupby(appends[len(decided) :], self._runs_together):
+            for (_, target), run in groupby(appends[len(earlier) :], self._runs_together):
                 async with self._locked([target] if target is not None else [], deadline):
                     await self._append_run(list(run), done, deadline)
         return done

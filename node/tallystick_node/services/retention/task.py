@@ -29,7 +29,7 @@ from tallystick_node.services.retention.log_reader import PART_MUTATIONS, LogRea
 from tallystick_node.services.retention.plan import Plan, is_bounded
 from tallystick_node.versions import Since
 
-logger = logging.getLogger(__name__)
+log = logging.getLogger(__name__)
 
 LOGS_REPORTED: Final = 1000
 """Maximum number of logs listed in one response to a requested run."""
@@ -167,7 +167,7 @@ class RetentionTask:
                 try:
                     await self.run_all()
                 except TallystickError as error:  # the next run retries
-                    logger.info("retention was interrupted", extra={"event": "retention_stopped", "why": str(error)})
+                    log.info("retention was interrupted", extra={"event": "retention_stopped", "why": str(error)})
 
     async def run_all(self) -> None:
         """Run all policies once.
@@ -281,11 +281,7 @@ class RetentionTask:
                 last_hash = self._log_reader.hash_at(target, last_seq)
             if self._log.leading_term != term:
                 raise NoLeader("another node became leader meanwhile")
-            removes_runs = self._log.version >= Since.ENDED_RUNS
-            command = CompactLog(
-                self._log.unix_ms(), target, last_seq + 1, last_hash, self._actor, removes_ended_runs=removes_runs
-            )
-            outcome = await self._log.submit(command, DECIDE_TIMEOUT_S, CompactResult)
+            outcome = await self._compact(target, last_seq, last_hash)
             anchor_seq = outcome.anchor_seq
             done.first_seq = anchor_seq + 1
             done.mutations += outcome.mutations
@@ -294,6 +290,14 @@ class RetentionTask:
             if not outcome.mutations or any(hold.seq <= anchor_seq < planned.upto_seq for hold in outcome.held):
                 done.failure = "newer commands prevent the removal of the rest"
                 return
+
+    async def _compact(self, target: Target, last_seq: int, last_hash: bytes) -> CompactResult:
+        """Remove mutations up to `last_seq`, or to the first in use. The hash proves that it is still the same log."""
+        removes_runs = self._log.version >= Since.ENDED_RUNS
+        command = CompactLog(
+            self._log.unix_ms(), target, last_seq + 1, last_hash, self._actor, removes_ended_runs=removes_runs
+        )
+        return await self._log.submit(command, DECIDE_TIMEOUT_S, CompactResult)
 
     def _count(self, done: LogRetained) -> None:
         retained = self.retained
@@ -305,7 +309,7 @@ class RetentionTask:
             retained.failure = f"{namespace}/{agent}/{branch}: {done.failure}"
             retained.failed_unix_ms = self._log.unix_ms()
         if done.mutations:
-            logger.info(
+            log.info(
                 "removed old mutations of a log",
                 extra={
                     "event": "log_compacted",
