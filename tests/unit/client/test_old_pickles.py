@@ -27,3 +27,21 @@ def test_moved_modules_have_the_same_classes() -> None:
     assert old.Mutation is Mutation
     with pytest.raises(AttributeError):
         _ = old.Missing
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "public"),
+    [
+        ("steps.values", "Step", "steps"),
+        ("steps.steps", "BegunStep", "steps"),
+        ("runs.question", "Question", ""),
+        ("outbox.entries", "Settled", "outbox"),
+        ("schemas.known_schemas", "Known", "schemas"),
+        ("schemas.migration_results", "Brought", "schemas"),
+        ("secrets.subject_folder", "FolderKeys", "secrets"),
+        ("history.beginning", "beginning", "history"),
+    ],
+)
+def test_pickles_of_version_0_2_find_what_they_name(module: str, name: str, public: str) -> None:
+    found = pickle.loads(f"ctallystick.{module}\n{name}\n.".encode())  # noqa: S301
+    assert found is getattr(importlib.import_module(f"tallystick.{public}".rstrip(".")), name)
