@@ -13,7 +13,7 @@ import tallystick
 from tallystick import ChangeKind, Mutation, ObservedContext, TallystickError, ops
 from tallystick._model.step_names import readable_name
 from tallystick_node.console import formats, limits
-from tallystick_node.console.agent.knowledge import Since, read_changes, read_knowledge, read_up_to
+from tallystick_node.console.agent.knowledge import SourceChange, read_changes, read_knowledge, read_up_to
 from tallystick_node.console.agent.lists import read_attempts, read_outcome
 from tallystick_node.console.agent.log_reads import read_backward, read_head
 from tallystick_node.console.agent.point_parts import read_writers
@@ -157,7 +157,11 @@ def test_knowledge_is_that_of_the_point(run, monkeypatch):
         assert await known(agent, 6) == {"same": 1, "more": 2, "gone": 1, "late": 1}
         sources = [read.source for read in (await read_knowledge(agent, 5, 0)).reads.values()]
         changes = {key[0]: since for key, since in (await read_changes(bob, sources)).items()}
-        assert changes == {"same": Since(), "more": Since(ChangeKind.MORE, 2), "gone": Since(ChangeKind.GONE)}
+        assert changes == {
+            "same": SourceChange(),
+            "more": SourceChange(ChangeKind.MORE, 2),
+            "gone": SourceChange(ChangeKind.GONE),
+        }
         monkeypatch.setattr(limits, "SEARCHED_MUTATIONS", 2)
         assert await known(agent, 5) == {}  # the checkpoint there was taken later
         assert await known(agent, 10) == {"same": 1, "more": 1, "gone": 1, "late": 1}
@@ -198,8 +202,8 @@ def test_a_read_of_a_context_is_found_in_the_numbers_of_another_node(cluster, cl
         assert (await found(other.cursor)).number is None
         garbage = [ObservedContext("plan", empty.guid, b"\xff"), ObservedContext("gone", b"", b"")]
         assert list((await read_changes(here, garbage)).values()) == [
-            Since(refusal="invalid record"),
-            Since(ChangeKind.GONE),
+            SourceChange(refusal="invalid record"),
+            SourceChange(ChangeKind.GONE),
         ]
 
     async def connected():

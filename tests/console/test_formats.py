@@ -8,8 +8,8 @@ import pytest
 from tallystick import EndpointStatus, Role, Unavailable
 from tallystick_node.console import formats, limits
 from tallystick_node.console import overview as node_rows
-from tallystick_node.console.overview import Rates, problems
-from tallystick_node.console.widgets import ValueRows, sides
+from tallystick_node.console.overview import Rates, node_problems
+from tallystick_node.console.widgets import ValueRows, texts_to_compare
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_ages_have_their_largest_unit():
 
 
 def test_long_strings_are_shown_where_they_differ():
-    before, after = sides("x" * 5000 + "old" + "y" * 5000, "x" * 5000 + "new" + "y" * 5000)
+    before, after = texts_to_compare("x" * 5000 + "old" + "y" * 5000, "x" * 5000 + "new" + "y" * 5000)
     assert "xoldy" in before and "xnewy" in after and len(before) < 700
 
 
@@ -84,9 +84,9 @@ def test_rates_need_two_readings_and_are_never_negative(status):
 
 
 def test_alarms_and_a_missing_leader_are_sentences(status):
-    assert problems([status]) == []
+    assert node_problems([status]) == []
     alarmed = {"alarms": ("DISK_FULL", "ARCHIVE:cold"), "alarm_reasons": {"ARCHIVE:cold": "no bucket"}}
-    leaderless, disk, archive = problems([dataclasses.replace(status, leader_id="", **alarmed)])
+    leaderless, disk, archive = node_problems([dataclasses.replace(status, leader_id="", **alarmed)])
     assert "no leader" in leaderless and disk.startswith("Node a: DISK_FULL. ")
     assert archive.startswith("Node a: ARCHIVE:cold (no bucket). ")
-    assert "different clusters" in problems([status, dataclasses.replace(status, cluster_id="other")])[0]
+    assert "different clusters" in node_problems([status, dataclasses.replace(status, cluster_id="other")])[0]

@@ -19,6 +19,9 @@
 
     my_agent(flaky(client, seed=7, rate=0.1))
 
+`faults` runs random faults beside a test (`tallystick.testing.fault_runner`), and `find` searches for faults that make
+a scenario fail (`tallystick.testing.fault_search`).
+
 The checkers test a recorded history of requests and responses against Tallystick's guarantees. They need only the
 standard library, and give the same result for the same history everywhere.
 

@@ -25,7 +25,9 @@ FAULTS_MAX: Final = 10_000
 """Maximum length of a list of faults."""
 SHOWN_MAX: Final = 100
 """An error that leaves a block lists this many of its faults."""
+
 TRIAL: Final[ContextVar[Trial | None]] = ContextVar("trial", default=None)
+
 _OF_ONE_NODE: Final = ("kill", "stop", "power_cut", "pause", "fill_disk")
 """A node has one of these at a time: it could not start or stop during another one."""
 

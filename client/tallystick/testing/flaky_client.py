@@ -38,15 +38,21 @@ from tallystick.testing.recorded_client import record_copy
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, team_pb2
 
 DEFAULT_RATE: Final = 0.1
+
 _ERRORS: Final[tuple[type[TallystickError], ...]] = (Unavailable, Undecided, Conflict, StaleOwner)
+
 _INJECTED_KEPT: Final = 10_000
 """A client lists this many errors, the newest."""
+
 _NEVER: Final = frozenset({"RenewLeases", "Status"})
 _MARK: Final = "(injected by flaky)"
+
 _Cause: TypeAlias = Callable[[Calls], AbstractAsyncContextManager[bool]]
 """Returns a block in which the store refuses the request. Its value is False if the second writer was refused."""
+
 _OTHER_WRITER: Final = "flaky"
 """The actor and lease holder of the second writer, and the kind of its events."""
+
 _OTHER_LEASE_MS: Final = 10_000
 _RESERVED: Final = "tallystick."
 """Prefix of the logs of questions and pauses, to which no other program writes."""

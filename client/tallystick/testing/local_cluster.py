@@ -59,8 +59,10 @@ if TYPE_CHECKING:
     from tallystick.testing.sync_cluster import SyncLocalCluster
 
 NODES_MAX: Final = 9
+
 _NODE_NAMES: Final = "abcdefghi"
 _PAUSE_S: Final = 5.0
+
 _LOG_LINES_KEPT: Final = 15
 """A report has this many records of each node, the newest, and any text between them."""
 _HIDDEN_LOG_FIELDS: Final = frozenset({"time", "level", "message", "logger", "event"})

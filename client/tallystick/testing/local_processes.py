@@ -30,6 +30,7 @@ START_S: Final = 60.0
 """Timeout for starting nodes and electing a leader, long enough for a busy machine."""
 TIMEOUT_S: Final = 20.0
 """Default timeout of a client's calls, long enough for an election on a busy machine."""
+
 _STATUS_S: Final = 1.0
 
 

@@ -19,6 +19,7 @@ EVERY_S: Final = 0.6
 """Default mean time between two draws."""
 DRAWS_MAX: Final = 1000
 """Maximum of `seconds / every_s`."""
+
 _MINUTE_S: Final = 60.0
 _DAY_S: Final = 86_400.0
 _LONG_S: Final = (21.0, 25.0)
@@ -132,6 +133,7 @@ class Nemesis:
 
 
 Draw = Callable[[Nemesis, float], None]
+
 _DRAWS: Final[Mapping[str, tuple[Draw, ...]]] = {
     "kill": (Nemesis.kill,),
     "stop": (Nemesis.stop,),

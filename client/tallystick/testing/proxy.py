@@ -11,9 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 _RECORDED_BYTES_MAX: Final = 64 * 1024 * 1024
+
 _CHUNK_BYTES: Final = 64 * 1024
 _DELAYED_CHUNKS_MAX: Final = 1024
 """Chunks that one connection delays in one direction. Further data waits in the kernel."""
+
 _HEAD_END: Final = b"\r\n\r\n"
 
 

@@ -26,9 +26,11 @@ FAULTS_KEPT: Final = 1000
 """A report has this many faults, the newest."""
 _LASTING_KEPT: Final = 200
 """This many faults in effect are remembered, the newest."""
+
 _LINK_FAULTS: Final = ("partition", "cut", "delay", "lose")
 _PROCESS_FAULTS: Final = ("kill", "stop", "power_cut", "pause")
 _DISK_FAULTS: Final = ("fill_disk", "slow_disk", "stuck_disk")
+
 _ENDED_BY: Final = {
     "start": _PROCESS_FAULTS,
     "restart": _PROCESS_FAULTS,
@@ -39,6 +41,7 @@ _ENDED_BY: Final = {
     "wake_worker": ("stall_worker",),
 }
 """The faults of a node that each method ends."""
+
 _END_OF: Final = "end of "
 _NO_OFFSET: Final = re.compile(r"jump.clock .* [+-]?0 s")
 _METHOD: Final = re.compile(r"(\w+(?: (?:disk|clock|worker|node|next|cut)\b)?)(?: of\b)?(.*)", re.DOTALL)

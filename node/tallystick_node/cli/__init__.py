@@ -1,5 +1,6 @@
 """The command line: `tallystick serve | dev | status | agent | ...`; `_COMMANDS` has all commands.
 
+- Each command is in the file or folder of its name. The other files are shared by several commands.
 - Commands only read options, call the client or the node, and print results.
 - Commands that show stored data have `--json`, for programs.
 - `errors.py` has the exit codes. Text from users reaches a terminal only through `printable.py`.

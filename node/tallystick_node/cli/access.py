@@ -40,23 +40,31 @@ from tallystick_node.core.json_values import canonical_json, parse_json
 _FILE_BYTES: Final = 16 * limits.DOCUMENT_BYTES
 """Space for indentation and UTF-16."""
 _EFFECTS_NAMED: Final = 5
+
 _TOKEN: Final = re.compile(r"(?:token:|tly_)?([0-9a-f]{8})|tly_([0-9a-f]{8})_.*", re.IGNORECASE | re.DOTALL)
 """A token's id, also as the audit log has it; or the token itself, which must never be stored as a blocked name."""
+
 _DAY_MS: Final = 86_400_000
+
 _ATTEMPTS: Final = 50
 """Attempts at a change while other administrators are faster."""
+
 _RETRY_PAUSE_MS: Final = 200
+
 _MODE_TEXTS: Final = {
     Mode.OFF: "The rules are off: all calls are served. `tallystick access enable` switches them on.",
     Mode.LOG: "Dry run: all calls are served, and the nodes log those that the rules would refuse as "
     "`access_would_refuse`. `tallystick access enable` enforces the rules.",
     Mode.ENFORCE: "The rules are enforced: a call without a grant is refused.",
 }
+
 _YES: Final = click.option("--yes", is_flag=True, help="Do not ask before the enforcement of the rules ends.")
+
 _STRAY_NAMES_SHOWN: Final = 10
 _WITHOUT_ENFORCEMENT: Final = (
     "every caller with a certificate or a valid token, blocked ones too, can read and change all data"
 )
+
 _NAMESPACE: Final = click.argument("within", metavar="[NAMESPACE]", required=False)
 """Not called `namespace`, which is an option of the connection."""
 

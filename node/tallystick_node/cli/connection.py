@@ -22,6 +22,7 @@ from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.python_objects import load_upcasters
 
 MAIN: Final = "main"
+"""Default branch."""
 ACTOR: Final = "cli"
 """Default author of writes."""
 

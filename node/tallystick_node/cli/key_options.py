@@ -28,12 +28,14 @@ from tallystick_node.storage.encryption.recovery_key import RecoveryKey, read_pr
 from tallystick_node.storage.identity import IDENTITY_NAME
 
 PASSPHRASE_VARIABLE: Final = "TALLYSTICK_RECOVERY_PASSPHRASE"  # noqa: S105 - its name
+
 encryption_key_option: Final = click.option(
     "--encryption-key",
     metavar="SOURCE",
     envvar="TALLYSTICK_ENCRYPTION_KEY",
     help="Master key of encrypted data, as in the node's settings, such as file:/etc/tallystick/master.key.",
 )
+
 folder_argument: Final = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
 

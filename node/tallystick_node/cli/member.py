@@ -18,6 +18,7 @@ from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.output import cell, console, table, write_json
 
 _COLUMNS: Final = ("node", "role", "votes", "clients", "peers", "lag", "connected")
+
 _WITHIN = click.option(
     "--within", "within_s", type=click.FloatRange(1, 86_400), default=600.0, show_default=True,
     metavar="SECONDS", help="Timeout of --wait. The node then stays a learner.",
@@ -26,12 +27,16 @@ _NO_MAJORITY: Final = (
     "Start nodes until a majority of the voters runs. In a cluster of two, start the lost node "
     "too: on an empty data folder it copies everything from the other."
 )
+
 CAUGHT_UP_ENTRIES: Final = 64
 """Lag up to which a member counts as caught up, in log entries. The leader decides whether it may be promoted."""
+
 _POLL_S: Final = 0.5
+
 JOINING: Final = "check that it runs and was started with --join"
 REPLACED: Final = "start it; if its data folder is damaged, move the folder away first"
 """Advice for a learner that is not connected."""
+
 _ASK_ENCRYPTION_S: Final = 3.0
 _NOT_ENCRYPTED: Final = ("off", "waits_for_upgrade", "waits_for_restart")
 _ENCRYPTION_ADVICE: Final = "Restart it with encryption_key and recovery_key."

@@ -49,6 +49,7 @@ _SPLIT_ADVICE = (
     "A write acknowledged by one cluster is missing in the other. Start every node with the "
     "same members and cluster_id, or name only the nodes of one cluster with --endpoints."
 )
+
 _TLS_CHECK_S: Final = 2.0
 _TLS_REFUSAL_S: Final = 0.5
 """How long a node may take to refuse a certificate, in seconds."""

@@ -18,16 +18,19 @@ from tallystick_node.console.view import Settings, View
 from tallystick_node.console.widgets import Notice
 
 _FOCUS_PAGE: Final = "Vue.nextTick(() => document.querySelector('.ts-page')?.focus({preventScroll: true}))"
+
 _PAGES: Final[Mapping[str, Callable[[View], None]]] = {
     paths.OVERVIEW: overview_page,
     paths.AGENT: agent_page,
     paths.CONTEXT: context_page,
 }
 """Each page is a plain function that draws at once, and reads in `View.keep`."""
+
 ICON: Final = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect width="32" height="32" rx="7" fill="#2b5fc7"/>'
     '<path d="M9 8v16M16 8v16M23 8v16M5 21l22-10" stroke="#fff" stroke-width="2.5" stroke-linecap="round"/></svg>'
 )
+
 _STYLESHEET: Final = resources.files(__package__).joinpath("console.css").read_text(encoding="utf-8")
 _SWITCH_THEME: Final = "() => { Quasar.Dark.toggle(); localStorage.setItem('tallystick-dark', Quasar.Dark.isActive) }"
 _RESTORE_THEME: Final = """<script>addEventListener('DOMContentLoaded', () => {

@@ -57,6 +57,7 @@ _CELLS: Final = {
 }
 _TOO_OLD: Final = "The nodes run an older version, which cannot count agents by state. Upgrade them to see the states."
 _COUNTING: Final = "Still counting: some agents are missing."
+
 _TONES: Final = {
     Activity.WAITING: "ts-warn",
     Activity.WORKING: "ts-good",
@@ -64,6 +65,7 @@ _TONES: Final = {
     Activity.IDLE: "",
 }
 """The class of each state, in the order in which they are shown."""
+
 _STOP_REASONS: Final = {
     StopReason.PAUSED: "paused",
     StopReason.UNKNOWN_OUTCOME: "a step's outcome is unknown",
@@ -71,6 +73,7 @@ _STOP_REASONS: Final = {
     StopReason.LEASE_EXPIRED: "its lease expired",
     StopReason.RUN_UNFINISHED: "its run did not finish",
 }
+
 _NODE_COLUMNS: Final = (("node", "Node", "left"), ("role", "Role", "left"), ("lag", "Lag", "right"),
                    ("rate", "Writes/s", "right"), ("used", "Disk", "right"))  # fmt: skip
 _ROLE_CELL: Final = """
@@ -79,6 +82,7 @@ _ROLE_CELL: Final = """
 _DISK_CELL: Final = """
 <q-td :props="props">{{ props.row.used }}<div class="ts-muted text-caption">{{ props.row.free }}</div></q-td>
 """
+
 _Row = dict[str, str]
 _UNKNOWN: Final = {"lag": "–", "rate": "–", "used": "–", "free": ""}  # noqa: RUF001
 
@@ -389,7 +393,7 @@ def _draw_nodes(view: View) -> None:
         if not statuses:
             errors = [one.error for one in found if one.error is not None]
             raise max(errors, key=lambda error: isinstance(error, Denied))
-        alarms.show({sentence: sentence for sentence in problems(statuses)})
+        alarms.show({sentence: sentence for sentence in node_problems(statuses)})
         rows = node_rows(found, rates.update(statuses, time.monotonic()))
         if rows != table.rows:
             table.rows = rows
@@ -459,7 +463,7 @@ def _row_without_answer(member: Member, reporter: NodeStatus, *, was_asked: bool
     return {"node": line(member.node_id), "role": "leader" if leads else "not asked", "tone": "", **_UNKNOWN}
 
 
-def problems(statuses: Sequence[NodeStatus]) -> list[str]:
+def node_problems(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return a sentence for a missing leader, for nodes of different clusters, and for each alarm."""
     found = []
     if len({status.cluster_id for status in statuses}) > 1:

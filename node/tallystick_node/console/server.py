@@ -25,6 +25,7 @@ from tallystick_node.console.view import Settings
 
 _RECONNECT_S: Final = 15.0
 """A tab that is silent for longer loses its page, and loads it again."""
+
 _SHUTDOWN_S: Final = 2
 
 

@@ -18,16 +18,21 @@ from tallystick_node.console import formats, limits
 from tallystick_node.console.formats import explain, visible
 
 Tone = Literal["", "good", "warn", "bad"]
+
 T = TypeVar("T")
+
 _VALUE_CHARS: Final = 600
 _LEAD_CHARS: Final = 40
+
 _ROW: Final = """
 <div class="ts-text ts-mono"><span v-if="props.node.name" class="ts-key"><bdi>{{ props.node.name }}</bdi>: </span><bdi
   :class="{'ts-more': props.node.more, 'ts-muted': props.node.open}">{{ props.node.text }}</bdi></div>
 """
+
 Row = dict[str, Any]
 MORE: Final = "+"
 """Ends the id of the row that stands for further members of its parent."""
+
 _OPEN_AT_FIRST: Final = 12
 _PREVIEW_CHARS: Final = 80
 
@@ -172,7 +177,7 @@ def difference(changes: Sequence[StateChange]) -> ui.element:
     """Draw the changes of `tallystick.history.diff(before, after)`: each path with its old and new value."""
     with ui.element().classes("ts-difference") as box:
         for change in changes[: limits.DIFFERENCE_ROWS]:
-            before, after = sides(change.before, change.after)
+            before, after = texts_to_compare(change.before, change.after)
             with ui.element().classes("ts-change"):
                 text(formats.line(change.path) or "the whole state", mono=True).classes("ts-muted")
                 if change.op != "add":
@@ -186,7 +191,7 @@ def difference(changes: Sequence[StateChange]) -> ui.element:
     return box
 
 
-def sides(before: JSON, after: JSON) -> tuple[str, str]:
+def texts_to_compare(before: JSON, after: JSON) -> tuple[str, str]:
     """Return both values as text. Long strings begin shortly before their first difference."""
     mark = ""
     if isinstance(before, str) and isinstance(after, str) and max(len(before), len(after)) > _VALUE_CHARS:

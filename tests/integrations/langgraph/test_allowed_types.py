@@ -63,7 +63,7 @@ def warnings_of(caplog):
 
 @pytest.mark.parametrize("given", [Report, (__name__, "Report")])
 def test_a_class_allows_the_data_classes_of_its_fields_and_no_others(given):
-    names = {name for _, name in allowed.with_fields([given])}
+    names = {name for _, name in allowed.names_with_field_classes([given])}
     assert names == {"Report", "Answer", "Mood", "Point", "Size", "Color"}
 
 

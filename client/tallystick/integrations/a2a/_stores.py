@@ -30,7 +30,9 @@ from tallystick.integrations.a2a._tasks import Draft, Tasks, Version
 
 PREFIX_CHARS: Final = 40
 _ID_CHARS: Final = 79  # with the longest prefix, a name has at most 200 characters
+
 _READS: Final = 8  # at a time
+
 BATCH: Final = 500
 """Entries of the log that a subscriber holds at a time."""
 

@@ -35,16 +35,22 @@ from tallystick.integrations._values import pack, unpack_all
 
 EVENT: Final = "a2a.event"
 """Kind of the log's entry after a save: `{"write": id, "event": packed StreamResponse}`; no `event` means the task."""
+
 KNOWN_BYTES: Final = 64 * 1024 * 1024
 """Unfinished tasks that a store keeps in memory. The one used last stays, whatever its size."""
+
 CHANGES_BYTES: Final = (256 * 1024, 4 * 1024 * 1024)
 """A task is written whole when its changes exceed half of its size, kept within these bounds."""
+
 _OPEN: Final = "/open"
 _KNOWN_ENTRY_BYTES: Final = 1024
+
 _Pieces: TypeAlias = dict[str, list[bytes]]
 """The lists that are not empty."""
+
 _Splice: TypeAlias = tuple[str, int, list[bytes]]
 """The name of a list, the number of its first items that stay, and the items that replace the others."""
+
 _ITEM_BYTES: Final = 48  # in memory or as JSON, besides its content
 
 

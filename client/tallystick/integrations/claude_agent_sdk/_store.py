@@ -39,20 +39,24 @@ from tallystick.integrations._connection import Connected, Connection, Store, Wo
 from tallystick.integrations._values import pack, pack_all, unpack, unpack_all
 
 T = TypeVar("T")
+
 _ENTRY: Final = "entry"
 """The kind of the events that hold entries."""
 _ID: Final = "/id"
 """The place of the session's id, or of a subagent's subpath: names hold only a hash of long ones."""
 _SUMMARY: Final = "/summary"
+
 _WRITE_ENTRIES: Final = 900
 """Entries of one transaction, which has at most 1,000 mutations."""
 ATTEMPTS: Final = 50
 """Of one write, while other processes append to the same session."""
+
 _UUIDS: Final = "/uuids"
 _CREATION: Final = "/creation"
 _DIGEST_BYTES: Final = 12
 _INLINE_BYTES: Final = 256 * 1024
 _TOTAL_BYTES: Final = 1280 * 1024  # above the SDK's batches of 1 MiB, and below the 2 MiB of a command
+
 _PROJECT_CHARS: Final = 64
 _SESSION_CHARS: Final = 40
 _SUBPATH_CHARS: Final = 46

@@ -43,7 +43,9 @@ PAGE_BYTES: Final = 2 * 1024 * 1024
 _APP_CHARS: Final = 40
 _ID_CHARS: Final = 48
 _MARKER: Final = "tallystick:"
+
 _DELTA_BYTES: Final = 512 * 1024  # with the events' 768 KiB and all paths, a write stays below 2 MiB
+
 _Changes = dict[str, list[Operation]]
 """Operations by the name of their agent."""
 

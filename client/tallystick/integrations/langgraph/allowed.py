@@ -50,7 +50,7 @@ _NO_VALUES: Final = (ClassVar, type, collections.abc.Callable)
 """A field never holds objects of the arguments of these."""
 
 
-def with_fields(given: Iterable[type | Name]) -> set[Name]:
+def names_with_field_classes(given: Iterable[type | Name]) -> set[Name]:
     """Return the names of these classes, and of the data classes that their fields declare, at any depth."""
     names: set[Name] = set()
     left: list[Any] = []

@@ -14,8 +14,8 @@ from tallystick._model.log import Operation
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.integrations.langgraph import holds, items
-from tallystick.integrations.langgraph.history import Changed, Entry, History
-from tallystick.integrations.langgraph.names import Place, whole
+from tallystick.integrations.langgraph.history import Entry, History, HistoryChanged
+from tallystick.integrations.langgraph.names import Place, quote_whole
 from tallystick.integrations.langgraph.runs import Run
 from tallystick.integrations.langgraph.state import NO_TOKEN, Cache, Channel, Newest, newest_of, read_state, run_path
 from tallystick.integrations.langgraph.values import Value
@@ -68,7 +68,7 @@ async def put(
         if before.id == checkpoint.id or may_follow(before.id):
             try:
                 cache.keep(place.agent, await _send(client, place, before, checkpoint))
-            except Changed:
+            except HistoryChanged:
                 pass
             except Invalid as error:
                 if error.reason is not Reason.INVALID_OPERATION or not error.metadata["path"].startswith("/token/"):
@@ -86,7 +86,7 @@ async def _send(client: Client, place: Place, before: Newest, checkpoint: Serial
     checkpoint, replaced = await _with_hold(client, place, before, checkpoint)
     operations, after = await change(client, before, checkpoint)
     if before.token == NO_TOKEN:
-        operations += [ops.set("/thread", whole(place.thread_id)), ops.set("/ns", whole(place.ns))]
+        operations += [ops.set("/thread", quote_whole(place.thread_id)), ops.set("/ns", quote_whole(place.ns))]
     if checkpoint.run_id is not None:
         operations.append(ops.set(run_path(checkpoint.run_id), 0))
     ended = {id_ for key in before.asked.copy() if key not in after.asked for id_ in before.asked[key]}
@@ -105,7 +105,7 @@ async def _with_hold(
     if (needed == before.deltas) if follows else not needed:
         return checkpoint, []
     entry = Entry(place.agent, 0, {"id": checkpoint.id, "parent": checkpoint.parent})
-    return checkpoint, await holds.place(client, await History.read(client, place.agent), entry, needed)
+    return checkpoint, await holds.hold_ancestors(client, await History.read(client, place.agent), entry, needed)
 
 
 def _delta_notes(before: Newest, checkpoint: Serialized) -> dict[str, list[str]]:
@@ -180,7 +180,7 @@ def _edits(old: Mapping[str, Channel], new: Mapping[str, Value]) -> dict[str, it
     return {name: items.replacement(old[name].items if name in old else (), new[name].blobs) for name in new}
 
 
-async def withdraw(client: Client, place: Place, run: Run) -> None:
+async def withdraw_questions(client: Client, place: Place, run: Run) -> None:
     """End the questions that a refused run asked under checkpoints that were never stored."""
     for checkpoint_id in run.asked.keys() - {run.loaded, run.stored}:
         if ended := run.asked.pop(checkpoint_id, None):

@@ -138,7 +138,7 @@ class Claim:
         whatever the new one says.
         """
         with values.refusing_blocked_types():
-            raised = interrupts.waiting(
+            raised = interrupts.open_interrupts(
                 (task_id, channel, values.load(self._serde, blob) if channel == INTERRUPT else None)
                 for task_id, channel, blob in found.writes
             )

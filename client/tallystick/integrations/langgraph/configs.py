@@ -44,7 +44,7 @@ def checkpoint_id_of(config: RunnableConfig | None) -> str:
     return str((config or {}).get("configurable", {}).get("checkpoint_id") or "")
 
 
-def rule_of(config: RunnableConfig, metadata: CheckpointMetadata) -> Callable[[str], bool]:
+def may_follow(config: RunnableConfig, metadata: CheckpointMetadata) -> Callable[[str], bool]:
     """Return whether a checkpoint may be stored while one with an id is the newest; "" stands for none."""
     configurable, parent = config["configurable"], checkpoint_id_of(config)
     if isinstance(older := configurable.get("checkpoint_id"), OlderId):

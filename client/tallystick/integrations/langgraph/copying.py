@@ -42,25 +42,34 @@ from tallystick.integrations.langgraph.store_writes import ATOMIC_WRITES
 
 AT_ONCE: Final = 8
 """The default number of threads that are copied at a time."""
+
 _CONTINUED: Final = "the new saver has a checkpoint of it that the old one lacks"
 _MISSING: Final = "the old saver has no checkpoint of it"
 _log: Final = logging.getLogger("tallystick")
+
 ITEMS_PAGE: Final = ATOMIC_WRITES
 """Items that are copied at a time."""
+
 _LIVING: Final = {
     "sqlite": "(expires_at IS NULL OR julianday(expires_at) > julianday('now'))",
     "postgres": "(expires_at IS NULL OR expires_at > now())",
 }
+
 THREADS_PAGE: Final = 1000
 """Threads that are listed at a time."""
+
 _Saver: TypeAlias = BaseCheckpointSaver[Any]
+
 _KEYWORD_ARGUMENTS: Final = 2
 _DELTA_SNAPSHOT: Final = 7
 _TRANSCRIPT: Final = 8
 _INTERRUPT: Final = ormsgpack.packb([Interrupt.__module__, Interrupt.__name__, None])[:-1]
 _SAMPLE: Final = [ormsgpack.Ext(0, ormsgpack.packb(["decimal", "Decimal", "1"]))]
+
 _lost_objects: ContextVar[set[str] | None] = ContextVar("lost", default=None)
+
 T = TypeVar("T")
+
 _DATABASES: Final = ("sqlite", "postgres")
 
 

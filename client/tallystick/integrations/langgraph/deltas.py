@@ -73,7 +73,7 @@ async def read(client: Client, kept: Recent[Known], agent: str, checkpoint_id: s
             kept.put(agent, known, known.size_bytes)
         return found
 
-    return await reading.repeating(agent, attempt)
+    return await reading.retry_if_changed(agent, attempt)
 
 
 async def _replay(client: Client, known: Known, last: Entry, chain: list[tuple[Entry, set[str]]]) -> Deltas:

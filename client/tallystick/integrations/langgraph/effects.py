@@ -161,7 +161,7 @@ async def _has(client: Client, agent: str, checkpoint_id: str) -> bool:
     async def attempt() -> bool:
         return await (await History.read(client, agent)).find(client, checkpoint_id) is not None
 
-    return await reading.repeating(agent, attempt)
+    return await reading.retry_if_changed(agent, attempt)
 
 
 def _on(loop: asyncio.AbstractEventLoop, given: T) -> T:

@@ -26,7 +26,7 @@ _OBJECT_BYTES: Final = 1024
 """Memory of an entry or a group beside its blobs, roughly."""
 
 
-class Changed(Exception):
+class HistoryChanged(Exception):
     """Checkpoints were removed while they were read. The caller starts again."""
 
 
@@ -52,7 +52,7 @@ class Entry:
 class History:
     """The checkpoints of an agent up to its state at `seq`. The log is read only as far as it is needed.
 
-    All methods raise `Changed` if a part of it was removed meanwhile.
+    All methods raise `HistoryChanged` if a part of it was removed meanwhile.
 
     Attributes:
         entries: the checkpoints that were found so far, newest first.
@@ -170,10 +170,10 @@ class History:
                     for entry in part:
                         state = cast("State", (await anext(snapshots)).state)
                         if id_of(state) != entry.id:
-                            raise Changed
+                            raise HistoryChanged
                         yield entry, state
             except (Compacted, NotFound) as error:
-                raise Changed from error
+                raise HistoryChanged from error
 
     async def state_of(self, client: Client, entry: Entry) -> State:
         """Return the state of a checkpoint."""
@@ -207,7 +207,7 @@ class History:
                     if mutation.seq >= self._unread_seq:
                         return page
         except NotFound as error:
-            raise Changed from error
+            raise HistoryChanged from error
         raise Compacted("the log has no mutations", metadata={"oldest_seq": str(self._unread_seq)})
 
     def _add(self, mutation: DecidedMutation) -> None:
@@ -229,7 +229,7 @@ class History:
         """Continue with a log whose start is gone: by a retention policy, unless a saver has just removed it."""
         state, seq = await read_state(client, self.agent)
         if seq < self.seq or state.get("cut") != self.state.get("cut") or oldest_seq > self._unread_seq:
-            raise Changed
+            raise HistoryChanged
         self._first_seq, self.is_cut_by_retention = oldest_seq, True
 
     async def _end_log(self, client: Client) -> None:
@@ -241,7 +241,7 @@ class History:
                 await self._begin_later(client, int(error.metadata["oldest_seq"]))
                 return
             if not seq:
-                raise Changed
+                raise HistoryChanged
             if "checkpoint" in state:
                 self._add_entry(seq, state["checkpoint"])
             for key in state.get("writes", ()):
@@ -251,7 +251,7 @@ class History:
             return
         _, seq = await read_state(client, self._older)
         if not seq:
-            raise Changed
+            raise HistoryChanged
         self._log, self._older, self._first_seq, self._unread_seq = self._older, None, 0, seq
 
 

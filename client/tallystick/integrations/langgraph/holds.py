@@ -18,7 +18,7 @@ from tallystick._client import Client
 from tallystick._model.listings import BranchInfo
 from tallystick._model.log import Consistency
 from tallystick.errors import Compacted, NotFound, TallystickError
-from tallystick.integrations.langgraph.history import Changed, Entry, History
+from tallystick.integrations.langgraph.history import Entry, History, HistoryChanged
 
 PREFIX: Final = "delta-channels-"
 
@@ -26,7 +26,7 @@ _HOLDS: Final = 8
 """With so many holds of one log, one of them is used again if it fits. A saver that may not delete releases none."""
 
 
-async def place(client: Client, history: History, entry: Entry, channels: Collection[str]) -> list[BranchInfo]:
+async def hold_ancestors(client: Client, history: History, entry: Entry, channels: Collection[str]) -> list[BranchInfo]:
     """Hold the ancestors that these channels of a checkpoint need. Return the holds that this one replaces.
 
     Raises:
@@ -44,7 +44,7 @@ async def place(client: Client, history: History, entry: Entry, channels: Collec
         for log in logs:
             replaced += await _hold(client, log, seqs.get(log))
     except (Compacted, NotFound) as error:
-        raise Changed from error
+        raise HistoryChanged from error
     return replaced
 
 

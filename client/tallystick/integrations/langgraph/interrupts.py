@@ -44,11 +44,13 @@ from tallystick.runs.questions import (
 
 HIDDEN: Final = "(encrypted: read it with the graph's get_state)"
 """The text of questions if checkpoints are encrypted."""
+
 _NO_OUTPUT: Final = frozenset({*WRITES_IDX_MAP, "__error_source_node__"})
 _PART_BYTES: Final = QUESTION_BYTES // 2 - 1024
 _SHOWN_CHARS: Final = 2000
 _AT_ONCE: Final = 4
 """Questions in one command; they may be large."""
+
 _TEXT: Final = {"type": "string"}
 _ACTION: Final = {
     "type": "object",
@@ -62,7 +64,7 @@ _FURTHER_FIELDS: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 
-def waiting(pending: Iterable[PendingWrite]) -> dict[str, list[Interrupt]]:
+def open_interrupts(pending: Iterable[PendingWrite]) -> dict[str, list[Interrupt]]:
     """Return the interrupts of the tasks that have not finished, by task."""
     found: dict[str, list[Interrupt]] = {}
     finished = set()
@@ -113,7 +115,7 @@ async def put_writes(
     for group in groups:
         if group["channels"] == [RESUME]:
             group["answers"] = answers
-    operations = [writes.adding(call.checkpoint_id, group) for group in groups]
+    operations = [writes.add_operation(call.checkpoint_id, group) for group in groups]
     if questions and answers and answers != await _stored_answers(client, place, call):
         # Some versions of LangGraph give all interrupts of a task one id. An answer must not count for the next.
         await _end(client, place, [question.id for question in questions])
@@ -177,7 +179,7 @@ async def ask_open(client: Client, cache: Cache, serde: SerializerProtocol, plac
     if found is None:
         return {}
     with values.refusing_blocked_types():
-        raised = waiting(
+        raised = open_interrupts(
             (task_id, channel, values.load(serde, blob) if channel == INTERRUPT else None)
             for task_id, channel, blob in found.writes
         )

@@ -78,7 +78,7 @@ def effects_agent(agent: str, checkpoint_id: str) -> str:
     return agent + EFFECTS + digest(checkpoint_id)[:16]
 
 
-def whole(text: str) -> str:
+def quote_whole(text: str) -> str:
     """Return any text in a form that JSON can hold, and that `unquote` restores."""
     return quote(text, max_chars=sys.maxsize - 1)
 

@@ -16,12 +16,13 @@ from tallystick._model.names import unquote
 from tallystick.errors import Conflict
 from tallystick.integrations.langgraph import items, values, writes
 from tallystick.integrations.langgraph.checkpoints import ATTEMPTS
-from tallystick.integrations.langgraph.history import Changed, Entry, History
-from tallystick.integrations.langgraph.names import Names, Place, whole
+from tallystick.integrations.langgraph.history import Entry, History, HistoryChanged
+from tallystick.integrations.langgraph.names import Names, Place, quote_whole
 from tallystick.integrations.langgraph.state import Cache, Channel, State, channels_of, id_of, newest_of, read_newest
 from tallystick.integrations.langgraph.writes import Group, Write
 
 T = TypeVar("T")
+
 PAGE: Final = 32
 """Checkpoints whose values a listing has in memory at a time."""
 
@@ -54,14 +55,14 @@ class Search:
     limit: int | None
 
 
-async def repeating(agent: str, work: Callable[[], Awaitable[T]]) -> T:
+async def retry_if_changed(agent: str, work: Callable[[], Awaitable[T]]) -> T:
     """Do some work, and start again if the agent's history changes meanwhile.
 
     Raises:
         Conflict: it changed each time.
     """
     for _ in range(ATTEMPTS):
-        with suppress(Changed):
+        with suppress(HistoryChanged):
             return await work()
     raise Conflict(f"other writers keep changing the checkpoints of agent {agent!r}", metadata={"agent": agent})
 
@@ -82,7 +83,7 @@ async def get(client: Client, cache: Cache, agent: str, checkpoint_id: str) -> F
         entry = await history.find(client, checkpoint_id)
         return None if entry is None else (await load(client, history, [entry]))[0]
 
-    return await repeating(agent, attempt)
+    return await retry_if_changed(agent, attempt)
 
 
 async def load(client: Client, history: History, entries: Sequence[Entry]) -> list[Found]:
@@ -127,7 +128,7 @@ async def search(client: Client, agent: str, wanted: Search) -> tuple[History, l
                 found.append(entry)
         return history, found
 
-    return await repeating(agent, attempt)
+    return await retry_if_changed(agent, attempt)
 
 
 async def _matches(client: Client, entry: Entry, wanted: Search) -> bool:
@@ -155,7 +156,7 @@ async def places(client: Client, names: Names, thread_id: object) -> list[tuple[
             if names.has_checkpoints(each.name):
                 ids: Any = each.state
                 own_id = unquote(ids["/thread"]) if thread_id is None else thread_id
-                place = names.place(own_id, unquote(ids.get("/ns", whole(""))))
+                place = names.place(own_id, unquote(ids.get("/ns", quote_whole(""))))
                 if place.agent == each.name:  # a copy has the id of its source for a moment
                     found.append((place, ids.get("/checkpoint/id", "")))
     return found
@@ -209,6 +210,6 @@ class Listing:
     async def _load(self, client: Client, matches: list[_Match]) -> list[Found]:
         try:
             return await load(client, matches[0].history, [match.entry for match in matches])
-        except Changed:
+        except HistoryChanged:
             left = [await get(client, self._cache, match.place.agent, match.entry.id) for match in matches]
             return [found for found in left if found is not None]

@@ -23,8 +23,8 @@ from tallystick._model.owned_names import prefix_of_questions
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, QuotaExceeded, Reason
 from tallystick.integrations.langgraph import checkpoints, holds, reading, values, writes
 from tallystick.integrations.langgraph.checkpoints import Serialized
-from tallystick.integrations.langgraph.history import Changed, Entry, History
-from tallystick.integrations.langgraph.names import KEPT, Names, effects_agent, whole
+from tallystick.integrations.langgraph.history import Entry, History, HistoryChanged
+from tallystick.integrations.langgraph.names import KEPT, Names, effects_agent, quote_whole
 from tallystick.integrations.langgraph.state import Newest, State, channels_of, id_of, newest_of, run_path
 from tallystick.runs.questions import question_log
 
@@ -66,9 +66,9 @@ async def copy_thread(client: Client, names: Names, source_id: str, target_id: s
             await client.agent(name).delete()
         copy = await client.agent(agent).copy_to(name)
         if names.has_checkpoints(name):
-            await copy.append(ops.set("/thread", whole(target_id)))
+            await copy.append(ops.set("/thread", quote_whole(target_id)))
     for agent in filter(names.has_checkpoints, await agents_below(client, target)):  # branches are not copied
-        await reading.repeating(agent, partial(_hold_newest, client, agent, None))
+        await reading.retry_if_changed(agent, partial(_hold_newest, client, agent, None))
 
 
 async def prune(client: Client, names: Names, serde: SerializerProtocol, thread_id: str) -> None:
@@ -129,7 +129,7 @@ async def _hold_newest(client: Client, agent: str, serde: SerializerProtocol | N
     history = await History.read(client, agent)
     if (entry := await history.at(client, 0)) is not None:
         channels = await _delta_channels(client, serde, entry)
-        await holds.release(client, await holds.place(client, history, entry, channels))
+        await holds.release(client, await holds.hold_ancestors(client, history, entry, channels))
 
 
 async def _keep_only(client: Client, serde: SerializerProtocol, agent: str, choose: Choice) -> None:
@@ -142,7 +142,7 @@ async def _keep_only(client: Client, serde: SerializerProtocol, agent: str, choo
         try:
             cut = await _cut(client, history, kept)
         except Conflict as error:
-            raise Changed from error
+            raise HistoryChanged from error
         if kept:
             await _hold_newest(client, agent, serde)
         if cut:
@@ -152,7 +152,7 @@ async def _keep_only(client: Client, serde: SerializerProtocol, agent: str, choo
             if kept and name not in needed:
                 await _delete(client, name)
 
-    await reading.repeating(agent, attempt)
+    await reading.retry_if_changed(agent, attempt)
 
 
 async def _cut(client: Client, history: History, kept: list[Entry]) -> State:
@@ -215,7 +215,7 @@ async def _mutations(client: Client, history: History, kept: list[Entry]) -> Asy
             operations, before = await _restore(client, before, state)
             yield operations
             groups = await history.groups(client, entry.id, state)
-            adding = [writes.adding(entry.id, group) for group in groups]
+            adding = [writes.add_operation(entry.id, group) for group in groups]
             # A group that came early is found twice: in the state and in the log.
             for operation in {each.path if each.kind is OperationKind.SET else each: each for each in adding}.values():
                 yield [operation, ops.delete("/writes")]

@@ -24,10 +24,13 @@ from tallystick.integrations._langgraph_format import group_key, used_by
 
 _KEY: Final = "__pregel_tallystick_run"
 """LangGraph leaves keys with this prefix out of streams and metadata."""
+
 _OF_LANGGRAPH: Final = frozenset({"tags", "metadata", "callbacks", "recursion_limit"})
 """The keys that LangGraph adds when it copies the config of a caller."""
+
 _LOADED_GROUPS: Final = 10_000
 """A checkpoint names at most so many loaded groups. After a load of more, all groups of its parent count."""
+
 _errors: ContextVar[list[TallystickError] | None] = ContextVar("errors", default=None)
 
 

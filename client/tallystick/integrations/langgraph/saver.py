@@ -39,7 +39,7 @@ from tallystick.integrations.langgraph import (
     values,
 )
 from tallystick.integrations.langgraph.claims import Claim
-from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, parent_id, rule_of
+from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, may_follow, parent_id
 from tallystick.integrations.langgraph.in_flight import InFlight
 from tallystick.integrations.langgraph.names import PREFIX, Names, Place
 from tallystick.integrations.langgraph.reading import Found, Listing
@@ -80,7 +80,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         questions: bool = True,
     ) -> None:
         super().__init__(serde=serde or JsonPlusSerializer(allowed_msgpack_modules=allowed.OF_LANGCHAIN))
-        if names := allowed.with_fields(allowed_types):
+        if names := allowed.names_with_field_classes(allowed_types):
             self.serde = self.with_allowlist(names).serde
         self._warnings = allowed.Warnings()
         self._names = Names(prefix)
@@ -405,7 +405,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         changed: ChannelVersions,
     ) -> Work[RunnableConfig]:
         serialized = self._serialized(place, config, checkpoint, metadata, changed)
-        rule, run = rule_of(config, metadata), runs.of(config, place.agent)
+        rule, run = may_follow(config, metadata), runs.of(config, place.agent)
 
         async def work(client: Client) -> RunnableConfig:
             try:
@@ -414,7 +414,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 if run is not None:
                     run.is_refused = True
                     with suppress(TallystickError):  # the next checkpoint ends them too
-                        await checkpoints.withdraw(client, place, run)
+                        await checkpoints.withdraw_questions(client, place, run)
                 raise
             if run is not None:
                 run.stored = serialized.id
@@ -465,7 +465,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
         call = TaskWrites(checkpoint_id, task_id, task_path, blobs, {} if run is None else run.marks(checkpoint_id))
-        raised = interrupts.waiting((task_id, *pair) for pair in pairs).get(task_id, ()) if self._asks else ()
+        raised = interrupts.open_interrupts((task_id, *pair) for pair in pairs).get(task_id, ()) if self._asks else ()
         questions = [interrupts.question_of(self.serde, place, each) for each in raised]
         answers = max((len(value) for name, value in pairs if name == RESUME and isinstance(value, list)), default=0)
 
@@ -476,7 +476,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             if run is not None and questions and not place.ns:
                 run.asked.setdefault(checkpoint_id, []).extend(question.id for question in questions)
                 if run.is_refused:
-                    await checkpoints.withdraw(client, place, run)
+                    await checkpoints.withdraw_questions(client, place, run)
 
         return work
 

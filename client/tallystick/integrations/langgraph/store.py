@@ -44,14 +44,17 @@ READS_AT_ONCE: Final = 16
 """Reads of one batch that run at a time."""
 SWEEP_MINUTES: Final = 5.0
 """The default time between sweeps."""
+
 Times: TypeAlias = Mapping[tuple[tuple[str, ...], str], tuple[int, int]]
 """When items that are moved from another store were created and updated, by their namespace and key."""
+
 _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:/@-]{{0,{PREFIX_CHARS - 1}}}")
 _NO_QUERY: Final = (
     "this TallystickStore has no vector index, so `query` is ignored: the results are those of the namespace and "
     "`filter`, the last written first, without a score. To search by meaning, create the store with `index=`"
 )
 _log: Final = logging.getLogger("tallystick")
+
 _PLAIN: Final = frozenset({str, bytes, int, float, bool, type(None)})
 
 

@@ -28,8 +28,11 @@ from tallystick.integrations.langgraph.store_records import (
 )
 
 _Scored: TypeAlias = tuple[float | None, Record]
+
 _Test: TypeAlias = Callable[[Any], bool]
+
 _WILDCARD: Final = "*"
+
 _ORDERS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
     "$gt": operator.gt,
     "$gte": operator.ge,

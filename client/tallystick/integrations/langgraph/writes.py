@@ -68,7 +68,7 @@ async def groups_of(client: Client, call: TaskWrites) -> list[Group]:
     ]
 
 
-def adding(checkpoint_id: str, group: Group) -> Operation:
+def add_operation(checkpoint_id: str, group: Group) -> Operation:
     """Return the operation that adds a group."""
     if group["indexes"][0] >= 0:
         return ops.append(f"/writes/{quote(checkpoint_id)}/calls", group)

@@ -21,16 +21,21 @@ from tallystick.errors import Reason, TallystickError, Unavailable, Undecided
 
 Record: TypeAlias = dict[str, Any]
 """A result, or a part of one: plain JSON, in which bytes are marked strings."""
+
 _LARGEST: Final = 2**53 - 1
+
 Limit: TypeAlias = Annotated[int, Field(ge=1, le=500, description="Most items to return.")]
+
 Value: TypeAlias = Annotated[  # without types in the schema, models tend to send JSON text in a string
     Any, WithJsonSchema({"type": ["object", "array", "string", "number", "boolean", "null"], "items": {}})
 ]
 """Any JSON value. OpenAI's API refuses a request with a schema that allows arrays and has no `items`."""
+
 _MESSAGE_CHARS: Final = 400
 _PROBLEMS: Final = 5
 _DETAILS: Final = ("head_seq", "oldest_seq", "seq", "limit")
 """Metadata that a model can use. All are numbers."""
+
 _ADVICE: Final[Mapping[Reason, str]] = {
     Reason.AGENT_NOT_FOUND: "Check the name with list_agents.",
     Reason.BRANCH_NOT_FOUND: "Check the name with list_branches.",
@@ -72,6 +77,7 @@ def _pointer(path: str) -> str:
 
 
 Number: TypeAlias = Annotated[int, Field(ge=0, le=_LARGEST), BeforeValidator(_not_boolean)]
+
 Offset: TypeAlias = Annotated[
     Number, Field(description="First item, key or character to return of a large value. Counts from 0.")
 ]

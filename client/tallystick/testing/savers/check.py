@@ -22,6 +22,7 @@ _TITLES: Final[Mapping[Callable[[Trial], str], str]] = {
     scenarios.node_killed: "a node of the server is killed in a run",
     scenarios.server_restart: "the whole server is killed and restarts",
 }
+
 _BY_NAME: Final = {scenario.__name__: scenario for scenario in _TITLES}
 
 SCENARIOS: Final = tuple(_BY_NAME)

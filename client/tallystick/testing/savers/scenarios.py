@@ -12,6 +12,7 @@ from tallystick.testing.savers.trial import Program, Trial, expect_entries, list
 from tallystick.testing.savers.worker import Run, Seen
 
 _TURNS_AT_ONCE: Final = 5
+
 _RETRY_S: Final = 0.5
 
 

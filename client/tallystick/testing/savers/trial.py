@@ -18,6 +18,7 @@ from tallystick.testing.savers.worker import Read, Run, Seen
 
 _RETRY_S: Final = 0.5
 _NAMED_ENTRIES: Final = 4
+
 _START_S: Final = 60.0
 """Added to the timeout for the start of a process, which imports LangGraph."""
 _CLOSE_S: Final = 10.0

@@ -18,6 +18,7 @@ from tallystick_node.cli.output import cell, console, size, table, time_cell, wr
 from tallystick_node.cli.units import parse_time
 
 _COLUMNS = ("branch", "forked from", "seq", "checkpoint", "own log", "last event")
+
 ItemT = TypeVar("ItemT")
 
 

@@ -19,6 +19,7 @@ from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.output import cell, console, size, table, time_cell, write_json
 
 T = TypeVar("T")
+
 _OVERVIEW_PAGE: Final = 1000
 _OVERVIEW_CALLS: Final = 200
 """Enough for the longest list, and for a node that counts millions of agents first."""

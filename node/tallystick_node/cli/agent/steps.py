@@ -24,6 +24,7 @@ _WIDTH = 80
 _HEAD = ("step", "status", "attempt", "by", "begun", "ended", "result")
 _STATUSES = click.Choice([status.value for status in StepStatus])
 _STYLES = {StepStatus.BEGUN: "yellow", StepStatus.COMPLETED: "green", StepStatus.FAILED: "red"}
+
 _DIGEST_CHARS = 8
 
 

@@ -19,6 +19,7 @@ from tallystick_node.console.actions.refusal import NotSent, parse
 from tallystick_node.console.widgets import JsonValue, muted
 
 _CAUSE: Final = "console:answer"
+
 _EMPTY: Final[dict[str, JSON]] = {"string": "", "array": [], "object": {}}
 
 

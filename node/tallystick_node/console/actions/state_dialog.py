@@ -40,6 +40,7 @@ _MOVED: Final = (
     "The state changed meanwhile, so nothing was sent. Check the new difference. The agent stays paused while this "
     "dialog is open."
 )
+
 _Keep = Literal["mine", "stored"]
 
 

@@ -24,6 +24,7 @@ _CHANGE_WORDS: Final[dict[ChangeKind | None, tuple[str, Tone]]] = {
     ChangeKind.GONE: ("deleted since", "bad"),
     ChangeKind.ANOTHER: ("deleted and created again", "bad"),
 }
+
 _Source: TypeAlias = ObservedLog | ObservedContext
 _Key: TypeAlias = tuple[str, str]
 """An agent and a branch, or a context and ""."""
@@ -63,7 +64,7 @@ class KnowledgePart:
         rows = [self._row(read, changes[_key_of(read.source)]) for read in page]
         self._pages.show(self._rows, rows, len(reads), empty="No reads are recorded.", remark=_bound(known, point))
 
-    def _row(self, read: _Read, since: Since) -> Row:
+    def _row(self, read: _Read, since: SourceChange) -> Row:
         source, namespace = read.source, self._visit.view.namespace
         note = f"Recorded at seq {read.seq:,}" + (f" by {formats.line(read.actor)}" if read.actor else "")
         row = Row("", note, tag=since.refusal)
@@ -75,7 +76,7 @@ class KnowledgePart:
         return _context_row(row, namespace, source, self._contexts[source], since) if since.is_there else row
 
 
-def _log_row(row: Row, namespace: str, source: ObservedLog, since: Since) -> Row:
+def _log_row(row: Row, namespace: str, source: ObservedLog, since: SourceChange) -> Row:
     branch = "" if source.branch == "main" else f" (branch {source.branch})"
     return replace(
         row,
@@ -85,7 +86,7 @@ def _log_row(row: Row, namespace: str, source: ObservedLog, since: Since) -> Row
     )
 
 
-def _context_row(row: Row, namespace: str, source: ObservedContext, read: _ReadUpTo, since: Since) -> Row:
+def _context_row(row: Row, namespace: str, source: ObservedContext, read: _ReadUpTo, since: SourceChange) -> Row:
     head, number, seen = read.head, read.number, source.cursor
     row = replace(row, path=paths.context_path(namespace, source.name))
     if seen.epoch < head.numbering.epoch:
@@ -153,7 +154,7 @@ class _Knowledge:
 
 
 @dataclass(frozen=True, slots=True)
-class Since:
+class SourceChange:
     """The change of a source since it was read: None if there is none. A log ends at `seq` now.
 
     Attributes:
@@ -194,7 +195,7 @@ async def read_knowledge(agent: Agent, seq: int, oldest: int) -> _Knowledge:
     return known
 
 
-async def read_changes(client: Client, sources: list[_Source]) -> dict[_Key, Since]:
+async def read_changes(client: Client, sources: list[_Source]) -> dict[_Key, SourceChange]:
     """Return how each source has changed since it was read."""
     logs = tuple(each for each in sources if isinstance(each, ObservedLog))
     contexts = tuple(each for each in sources if isinstance(each, ObservedContext))
@@ -203,11 +204,11 @@ async def read_changes(client: Client, sources: list[_Source]) -> dict[_Key, Sin
     except (Denied, Invalid) as error:  # writers may record anything as read
         if len(sources) == 1:
             refusal = "no right to read" if isinstance(error, Denied) else "invalid record"
-            return {_key_of(sources[0]): Since(refusal=refusal)}
+            return {_key_of(sources[0]): SourceChange(refusal=refusal)}
         return {key: since for each in sources for key, since in (await read_changes(client, [each])).items()}
-    found = {_key_of(each): Since() for each in sources}
-    found |= {(each.agent, each.branch): Since(each.kind, each.seq) for each in changes.logs}
-    return found | {(each.name, ""): Since(each.kind) for each in changes.contexts}
+    found = {_key_of(each): SourceChange() for each in sources}
+    found |= {(each.agent, each.branch): SourceChange(each.kind, each.seq) for each in changes.logs}
+    return found | {(each.name, ""): SourceChange(each.kind) for each in changes.contexts}
 
 
 # The update up to which a context had been read, in the numbers of the node that answers now.

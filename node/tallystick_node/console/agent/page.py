@@ -15,7 +15,7 @@ from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.agent import lists, point_parts
 from tallystick_node.console.agent.knowledge import KnowledgePart
 from tallystick_node.console.agent.log_reads import Head, take
-from tallystick_node.console.agent.points import find_point, outside
+from tallystick_node.console.agent.points import find_point, why_no_state
 from tallystick_node.console.agent.rows import Pages, Row, Rows, icon_button
 from tallystick_node.console.agent.timeline import Chart
 from tallystick_node.console.agent.visit import Visit
@@ -185,7 +185,7 @@ def _point(visit: Visit) -> None:
     """Draw the selected point, or the reason why the log doesn't have it."""
 
     async def read(head: Head) -> None:
-        reason = outside(head, visit.seq)
+        reason = why_no_state(head, visit.seq)
         problem.show(f"{reason} Select another point.") if reason else problem.clear()
         await visit.read_point(head)
         content.visible = not reason

@@ -18,7 +18,7 @@ from tallystick_node.console import formats, limits, paths
 from tallystick_node.console import widgets as difference
 from tallystick_node.console import widgets as text
 from tallystick_node.console.agent.log_reads import Head, read_backward, read_head
-from tallystick_node.console.agent.points import find_point, outside
+from tallystick_node.console.agent.points import find_point, why_no_state
 from tallystick_node.console.agent.rows import Pages, Row, Rows, author, kind_label, operation_text
 from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.widgets import JsonValue, Notice, heading, link, muted, tag
@@ -107,7 +107,7 @@ class DifferencePart:
         if visit.point is None or visit.head is None:
             return None
         other = [each.hash for each in visit.head.branches if each.name == selection.base_branch]
-        is_base_outside = selection.base is not None and bool(outside(visit.head, selection.base))
+        is_base_outside = selection.base is not None and bool(why_no_state(visit.head, selection.base))
         return visit.point.key, selection.base, selection.base_branch, other, is_base_outside
 
     async def _list_branches(self, head: Head) -> None:
@@ -128,7 +128,7 @@ class DifferencePart:
         if point is None:
             return
         seq = selection.base
-        if seq is not None and not selection.base_branch and (reason := outside(head, seq)):
+        if seq is not None and not selection.base_branch and (reason := why_no_state(head, seq)):
             with self._box.clear():
                 text(f"{reason} Compare with another point.").classes("ts-warn")
             return

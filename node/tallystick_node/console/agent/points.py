@@ -122,7 +122,7 @@ async def find_point(agent: Agent, head: Head, text: str) -> int | None:
         with contextlib.suppress(NotFound):
             return (await agent.get_checkpoint(text)).seq
     if seq is not None:
-        raise Invalid(outside(head, seq))
+        raise Invalid(why_no_state(head, seq))
     if (moment := parse_time(text)) is not None:
         return (await agent.state_digest(time=moment)).seq
     raise NotFound(
@@ -131,7 +131,7 @@ async def find_point(agent: Agent, head: Head, text: str) -> int | None:
     )
 
 
-def outside(head: Head, seq: int) -> str:
+def why_no_state(head: Head, seq: int) -> str:
     """Return why the log has no state at a seq, or "" if it has one."""
     if seq > head.seq:
         return f"There is no seq {seq:,}: the log ends at {head.seq:,}."

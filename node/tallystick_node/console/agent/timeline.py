@@ -46,8 +46,10 @@ _SEND_ZOOM: Final = "event => { const zoom = event.batch?.[0] ?? event; emit(zoo
 _SEND_CLICK: Final = "mark => emit(mark.value?.[3])"
 _GREY: Final = "rgba(128, 138, 153, 0.25)"
 _MARGINS: Final = {"left": 82, "right": 26}
+
 _LANES: Final = ("Mutations", "Checkpoints", "Turns", "Steps", "Leases", "Branches")
 _Colour = Literal["link", "good", "warn", "bad", "muted"]
+
 _LABEL_CHARS: Final = 60
 _STEP_LOOKS: Final[dict[StepStatus, tuple[str, _Colour]]] = {
     StepStatus.BEGUN: ("no result", "warn"),

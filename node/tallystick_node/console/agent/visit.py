@@ -12,7 +12,7 @@ from nicegui import ui
 from tallystick import JSON, DecidedMutation
 from tallystick_node.console import limits
 from tallystick_node.console.agent.log_reads import Head, read_head, read_mutation
-from tallystick_node.console.agent.points import Selection, outside
+from tallystick_node.console.agent.points import Selection, why_no_state
 from tallystick_node.console.view import Job, View
 
 
@@ -78,7 +78,7 @@ class Visit:
     async def read_point(self, head: Head) -> None:
         """Read the selected mutation."""
         seq, point = self.seq, None
-        if not outside(head, seq):
+        if not why_no_state(head, seq):
             point = Point(seq, head.oldest, await read_mutation(self.agent, seq) if seq > head.oldest else None)
         self.point = point
         self.changed()
