@@ -296,7 +296,7 @@ def fails(database: Database, entries: Sequence[Entry]) -> None:
     """A transaction that gets as far as those entries, and then no further."""
     before = (database.position, database.digest, database.applied_index, database.reads.leases.held_count)
     no_command = (entries[-1][0] + 1, 1, [None], None)
-    with pytest.raises(AssertionError):
+    with pytest.raises(KeyError):
         database.apply([*entries, no_command])  # type: ignore[list-item]
     assert before == (database.position, database.digest, database.applied_index, database.reads.leases.held_count)
 
