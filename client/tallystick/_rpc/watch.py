@@ -47,7 +47,7 @@ async def watch(
 ) -> AsyncGenerator[Event, None]:
     """Yield events until the watch is closed or refused. `request` has no cursor yet."""
     # The starting point is fixed before the first stream, so that no event is missed if that stream fails.
-    cursor = _Cursor(after if after is not None else await current_revision(calls, request.namespace))
+    cursor = Cursor(after if after is not None else await current_revision(calls, request.namespace))
     retry: Retry | None = None
     while True:
         calls.check_open()
@@ -158,7 +158,7 @@ def stream_errors(calls: Calls, endpoint: Endpoint, call: grpc.aio.Call) -> Iter
         call.cancel()
 
 
-class _Cursor:
+class Cursor:
     """The position of a watch, after which the next stream starts."""
 
     def __init__(self, after: Revision) -> None:
