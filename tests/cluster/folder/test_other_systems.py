@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from tallystick._os import system as _system
+from tallystick._os import system as client_system
 from tallystick.testing import LocalCluster, SyncLocalCluster
 from tests.cluster.folder.test_folder import HOLD_LEASE
 from tests.cluster.harness.folder import PROGRAM_S, Store
@@ -58,7 +59,7 @@ PRINTED = "WRITER_IN_USE {'n': 2}\n"
 TEST_KIT = """
 import os, time
 from tallystick.testing import LocalCluster, SimCluster, SyncLocalCluster
-from tallystick_node import system
+from tallystick_node.host import system
 
 async def scenario(cluster):
     async with cluster.connect() as client:
@@ -163,11 +164,11 @@ def test_the_client_and_its_commands_on_windows(tmp_path: Path) -> None:
 
 def test_a_mac_uses_fsync_on_disks_without_full_syncs_but_not_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     errors = [OSError(number, os.strerror(number)) for number in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY, errno.EIO)]
-    monkeypatch.setattr(_system, "IS_MAC", True)
-    monkeypatch.setattr(_system, "fcntl", Mock(fcntl, fcntl=Mock(side_effect=errors)))
-    monkeypatch.setattr(_system, "os", system := Mock(os))
+    monkeypatch.setattr(client_system, "IS_MAC", True)
+    monkeypatch.setattr(client_system, "fcntl", Mock(fcntl, fcntl=Mock(side_effect=errors)))
+    monkeypatch.setattr(client_system, "os", system := Mock(os))
     for _ in range(3):
-        _system.sync_file(7)
+        client_system.sync_file(7)
     with pytest.raises(OSError, match="Input/output"):
-        _system.sync_file(7)
+        client_system.sync_file(7)
     assert system.fsync.call_count == 3
