@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 T = TypeVar("T")
@@ -18,15 +18,23 @@ T = TypeVar("T")
 WAIT_S: Final = 5.0
 """How long a load waits at most. After that it returns what is stored."""
 
-_PAUSE_S: Final = 0.002
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Write:
+    """A write, and the thread of its caller."""
+
+    agent: str
+    thread: int
 
 
 @dataclass(slots=True, eq=False)
-class _Call:
-    """A write or a load, and the thread of its caller. A load is overtaken if a write begins meanwhile."""
+class _Load:
+    """A load, and the writes that it still waits for. It is overtaken if another write begins meanwhile."""
 
     agent: str
-    thread: int | None
+    loop: asyncio.AbstractEventLoop
+    awaited: set[_Write] = field(default_factory=set)
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
     is_overtaken: bool = False
 
 
@@ -35,8 +43,8 @@ class InFlight:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._writes: set[_Call] = set()
-        self._loads: set[_Call] = set()
+        self._writes: set[_Write] = set()
+        self._loads: set[_Load] = set()
 
     def __deepcopy__(self, memo: object) -> InFlight:
         return self
@@ -44,7 +52,7 @@ class InFlight:
     @contextmanager
     def writing(self, agent: str) -> Iterator[None]:
         """Count the block as a write to an agent."""
-        write = _Call(agent, threading.get_ident())
+        write = _Write(agent, threading.get_ident())
         with self._lock:
             self._writes.add(write)
             for load in self._loads:
@@ -54,6 +62,11 @@ class InFlight:
         finally:
             with self._lock:
                 self._writes.remove(write)
+                for load in self._loads:
+                    if write in load.awaited:
+                        load.awaited.remove(write)
+                        with suppress(RuntimeError):  # its loop was closed while it waited
+                            load.loop.call_soon_threadsafe(load.wake.set)
 
     async def after_writes(
         self, agent: str, read: Callable[[], Awaitable[T]], *, blocked_thread: int | None, until_quiet: bool
@@ -64,18 +77,23 @@ class InFlight:
             blocked_thread: the thread that waits for this load. Writes of its event loop cannot end meanwhile.
             until_quiet: start again if further writes begin before the read ends.
         """
-        clock, load = asyncio.get_running_loop().time, _Call(agent, None)
-        end = clock() + WAIT_S
+        load = _Load(agent, asyncio.get_running_loop())
+        end = load.loop.time() + WAIT_S
         try:
             while True:
                 with self._lock:
                     self._loads.add(load)
                     load.is_overtaken = False
-                    earlier = [each for each in self._writes if each.agent == agent and each.thread != blocked_thread]
-                while any(each in self._writes for each in earlier) and clock() < end:  # noqa: ASYNC110 - other threads
-                    await asyncio.sleep(_PAUSE_S)
+                    load.awaited = {
+                        each for each in self._writes if each.agent == agent and each.thread != blocked_thread
+                    }
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(end):
+                        while load.awaited:
+                            await load.wake.wait()
+                            load.wake.clear()
                 found = await read()
-                if not (until_quiet and load.is_overtaken and clock() < end):
+                if not (until_quiet and load.is_overtaken and load.loop.time() < end):
                     return found
         finally:
             with self._lock:
