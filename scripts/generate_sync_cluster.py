@@ -8,7 +8,7 @@ from __future__ import annotations
 import ast
 from typing import Final
 
-from scripts.generate_sync import PACKAGE, Function, _arguments, _docstring, _find_class, _formatted, _imports, _names
+from scripts.generate_sync import PACKAGE, Function, _arguments, _docstring, _find_class, _formatted, _names
 
 CLASSES: Final = {"testing/local_processes": "LocalProcesses", "testing/local_cluster": "LocalCluster"}
 """By their modules, the base first."""
@@ -35,6 +35,8 @@ from collections.abc import Coroutine
 from typing import TypeVar
 
 import tallystick
+from tallystick._blocking.portal import Portal
+from tallystick.testing.local_cluster import LocalCluster
 {imports}
 
 T = TypeVar("T")
@@ -100,10 +102,11 @@ def render() -> str:
         for item in _find_class(modules[module], name).body
         if isinstance(item, Function) and not item.name.startswith("_") and item.name not in WITHOUT_TWIN
     }
-    used = {"LocalCluster", "LocalClusterError", "Path", "Timeline"}
+    used = {"LocalClusterError", "Path", "Self", "Timeline", "TracebackType"}
     twins = [_twin(method, used) for method in methods.values()]
+    statements = [node for module in modules.values() for node in ast.walk(module) if isinstance(node, ast.ImportFrom)]
     imports = [
-        line for line in _imports(modules, used).splitlines() if not line.endswith((" _client", " SyncIterator"))
+        f"from {node.module} import {each.name}" for node in statements for each in node.names if each.name in used
     ]
     return _formatted("\n".join([HEAD.format(imports="\n".join(imports)), *twins, TAIL]))
 
