@@ -13,6 +13,7 @@ from tallystick_node.core.state_machine import Tables
 from tallystick_node.core.types import Applied
 from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tests.seeds.seed import Plan, SeedFailed, SeedPassed, run_seed
+from tests.support.decisions import decide_by
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +49,7 @@ def _whatever_the_mark(decide: Callable[[Tables, ExpireLease], Applied]) -> Call
 
 def test_a_holder_given_up_before_its_time_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Renewals that came in between do not count, and the keeper does not hear of them."""
-    monkeypatch.setattr(core, "_expire", _whatever_the_mark(core._expire))
+    decide_by(monkeypatch, ExpireLease, _whatever_the_mark(core.expire_lease))
     heard = LeaseExpiryTask.on_leases_changed
 
     def hears_no_renewal(keeper: LeaseExpiryTask, records: Sequence[LeaseRecord]) -> None:
@@ -60,7 +61,7 @@ def test_a_holder_given_up_before_its_time_is_found(monkeypatch: pytest.MonkeyPa
 
 
 def test_two_holders_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    acquire = core._acquire
+    acquire = core.acquire_lease
 
     def generous(tables: Tables, command: AcquireLease) -> Applied:
         lease = tables.leases.lease(command.target)
@@ -68,7 +69,7 @@ def test_two_holders_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
             tables.leases.save(replace(lease, change=LeaseChange.RELEASED))
         return acquire(tables, command)
 
-    monkeypatch.setattr(core, "_acquire", generous)
+    decide_by(monkeypatch, AcquireLease, generous)
     failure = first_failure()
     assert failure.kind == "leases"
 
