@@ -25,15 +25,12 @@ from tallystick._folder import limits as folder_limits
 from tallystick._rpc import call_limits
 from tallystick.errors import REASONS, TallystickError
 from tallystick_node.access import limits as access_limits
-from tallystick_node.access import limits as guard_limits
-from tallystick_node.access import limits as token_limits
 from tallystick_node.access.audit import limits as audit_limits
 from tallystick_node.api import limits as api_limits
 from tallystick_node.backups import limits as backup_limits
 from tallystick_node.config.settings import SETTINGS, AnySetting
 from tallystick_node.config.values import NodeConfig
-from tallystick_node.consensus import cluster_time
-from tallystick_node.consensus import limits as settings
+from tallystick_node.consensus import limits as consensus_limits
 from tallystick_node.console import limits as console_limits
 from tallystick_node.contexts import limits as context_limits
 from tallystick_node.contexts.replication import limits as peer_context_limits
@@ -161,10 +158,7 @@ def _reason_rows() -> Iterator[tuple[str, ...]]:
 
 def _limits_page() -> str:
     lines = [
-        NOTE.format(
-            source="limits.py of core, contexts, storage, peers, api, access and backups, consensus/settings.py and"
-            " consensus/cluster_time.py, in node/tallystick_node/"
-        ),
+        NOTE.format(source="limits.py of the packages in node/tallystick_node/"),
         _LIMITS_HEAD,
         *_table(("limit", "value", "applies to"), _constant_rows(limits)),
         "",
@@ -174,11 +168,8 @@ def _limits_page() -> str:
         "## Storage of a node",
         *_table(("limit", "value", "applies to"), _constant_rows(storage_limits)),
         "",
-        "## Consensus",
-        *_table(("limit", "value", "applies to"), _constant_rows(settings)),
-        "",
-        "## Clocks",
-        *_table(("limit", "value", "applies to"), _constant_rows(cluster_time)),
+        "## Consensus and cluster time",
+        *_table(("limit", "value", "applies to"), _constant_rows(consensus_limits)),
         "",
         "## Between nodes",
         *_table(
@@ -192,10 +183,7 @@ def _limits_page() -> str:
         ),
         "",
         "## Access control",
-        *_table(
-            ("limit", "value", "applies to"),
-            itertools.chain.from_iterable(map(_constant_rows, (access_limits, guard_limits, token_limits))),
-        ),
+        *_table(("limit", "value", "applies to"), _constant_rows(access_limits)),
         "",
         "## Audit log",
         *_table(("limit", "value", "applies to"), _constant_rows(audit_limits)),

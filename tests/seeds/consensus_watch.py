@@ -78,7 +78,7 @@ class ConsensusWatch:
 
     def _look_at_log(self, name: str, node: SimNode) -> None:
         replica = _replica(node)
-        if replica is None or replica.kernel.lost_index:
+        if replica is None or replica.raft.lost_index:
             return
         journal, applied_index = replica._journal, replica._machine.applied_index
         if applied_index < self._seen[name]:
@@ -110,7 +110,7 @@ class ConsensusWatch:
         replica = _replica(node)
         if replica is None:
             return
-        term = self._terms[name] = replica.kernel.term
+        term = self._terms[name] = replica.raft.term
         if node.is_leader and self._leaders.setdefault(term, name) != name:
             self._fail("leaders", f"{self._leaders[term]} and {name} lead in term {term}")
         if node.is_leader and term < max(self._leaders) and self._cluster.loop.look(lambda: replica.may_read_alone):
@@ -134,14 +134,14 @@ class ConsensusWatch:
             self._established = None
             return
         replica = _replica(nodes[known.leader])
-        if replica is not None and (not replica.kernel.is_leader or replica.kernel.term != known.term):
-            now = f"in term {replica.kernel.term} it follows {replica.kernel.leader_id}"
+        if replica is not None and (not replica.raft.is_leader or replica.raft.term != known.term):
+            now = f"in term {replica.raft.term} it follows {replica.raft.leader_id}"
             self._fail("deposed", f"{known.leader} led in term {known.term} and reached {sorted(well)}; {now}")
 
     def _is_handed_over(self, term: int) -> bool:
         """Whether the leader of a term has asked another node to lead."""
         replicas = [_replica(node) for node in self._cluster.nodes.values()]
-        return any(replica is not None and replica.kernel._votes.handed_over_term > term for replica in replicas)
+        return any(replica is not None and replica.raft._votes.handed_over_term > term for replica in replicas)
 
     def _establish(self, since_s: float) -> None:
         for name, node in self._cluster.nodes.items():

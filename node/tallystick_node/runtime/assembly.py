@@ -247,7 +247,7 @@ class NodeParts:
             self.credentials,
             unix_ms=self.time.unix_ms,
             voters=lambda: frozenset(self.replica.members.voter_ids),
-            leads=lambda: self.replica.kernel.is_leader,
+            leads=lambda: self.replica.raft.is_leader,
             version=lambda: self.replica.version,
         )
 

@@ -201,7 +201,7 @@ class ErasedFiles:
             is_done = journal.base_index >= index and not journal.has_pending
             upto = min(self._database.durable_index, journal.last_index)
             if clock() < patient_until_s:
-                upto = min(upto, self._replica.kernel.slowest_index)
+                upto = min(upto, self._replica.raft.slowest_index)
             if journal.base_index < index <= upto:
                 journal.compact_to(upto)
 

@@ -43,7 +43,7 @@ class ReadGate:
         self._log = log
         self._database = database
         self._is_new = config.tls is not None and self._find_or_write_mark()
-        self._contact_at_start_s = replica.kernel.last_leader_contact_s
+        self._contact_at_start_s = replica.raft.last_leader_contact_s
         self._contact_s = -math.inf
 
     def _find_or_write_mark(self) -> bool:
@@ -68,7 +68,7 @@ class ReadGate:
 
     def _without_leader_s(self) -> float:
         """The newest contact is kept here, since Raft forgets it when a leader steps down."""
-        contact_s = self._replica.kernel.last_leader_contact_s
+        contact_s = self._replica.raft.last_leader_contact_s
         if contact_s != self._contact_at_start_s:
             self._contact_s = max(self._contact_s, contact_s)
         return self._host.consensus_clock() - self._contact_s

@@ -135,7 +135,7 @@ class ReplicatedLog:
     @property
     def leading_term(self) -> int | None:
         """Raft term that this node believes that it leads, or None."""
-        return self._replica.kernel.term if self._replica.kernel.is_leader else None
+        return self._replica.raft.term if self._replica.raft.is_leader else None
 
     def unix_ms(self) -> int:
         """Return the cluster's time for the timestamp of a command."""

@@ -15,7 +15,7 @@ READS = 200
 
 
 def _rounds(cluster: SimCluster, node_id: str) -> int:
-    return cluster.nodes[node_id]._node._parts.replica.kernel.round
+    return cluster.nodes[node_id]._node._parts.replica.raft.round
 
 
 @pytest.mark.parametrize("read_lease", [True, False])

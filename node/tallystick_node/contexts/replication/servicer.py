@@ -4,7 +4,7 @@
   ends.
 - Each peer has one stream; a newer one replaces it.
 - A frame that breaks the protocol ends its stream.
-- Frames may arrive over TCP instead of the gRPC stream, see `peers/incoming_tcp.py`. Either way they are handled one
+- Frames may arrive over TCP instead of the gRPC stream, see `peers/tcp.py`. Either way they are handled one
   after another, and reading pauses while one is waiting. Acknowledgements return over TCP if the peer asks for that.
 - A stream uses memory for one frame, the flow control window behind it, and the tables of `MissingUpdates` and
   `Replies`.
