@@ -586,6 +586,7 @@ class Client:
         *,
         agent: str | None = None,
         cause: str = "",
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> None:
         """Answer an open question. Each is answered once.
@@ -599,28 +600,26 @@ class Client:
             value: `True` or `False`, or JSON that fits `Question.response_schema`.
             agent: the agent that asks; needed if several use this id.
             cause: the reason for the answer, for the record.
+            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns if the
+                question has this call's answer, and never answers a later question with the same id.
 
         Raises:
             NotFound: there is no such question, or it has ended.
             Conflict: `QUESTION_ANSWERED`, it was already answered.
-            Invalid: the answer does not fit the question.
+            Invalid: the answer does not fit the question, or the key is not one that `Undecided` has named.
         """
-        with if_undecided(
-            "Repeat the call: a question is answered only once. `Conflict` or `NotFound` then means that it has an "
-            "answer or has ended, perhaps by the first call."
-        ):
-            await self._questions.answer(id, value, agent, timeout_s, cause)
+        await self._questions.answer(id, value, agent, timeout_s, cause, idempotency_key)
 
-    async def withdraw(self, id: str, *, agent: str) -> None:  # noqa: A002
+    async def withdraw(self, id: str, *, agent: str, idempotency_key: str | None = None) -> None:  # noqa: A002
         """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
+
+        Args:
+            idempotency_key: if a call with this key has ended a question of this id, return and keep a later one.
 
         Raises:
             NotFound: there is no such question.
         """
-        with if_undecided("Repeat the call. It raises `NotFound` if the first call has ended the question."):
-            count = await self._questions.withdraw(agent, question_id=id)
-        if not count:
-            raise NotFound(f"agent {agent!r} has no question with the id {id!r}", reason=Reason.QUESTION_NOT_FOUND)
+        await self._questions.withdraw_one(agent, id, idempotency_key)
 
     # Shared contexts
 

@@ -157,7 +157,7 @@ class _Answers:
     def __init__(self, answers: Answers) -> None:
         self._answers = answers
 
-    async def ask(self, question: Question, timeout_s: float | None) -> JSON:  # noqa: ARG002 - as of `Asking`
+    async def ask(self, question: Question, timeout_s: float | None) -> JSON:  # noqa: ARG002 - as of `RunQuestions`
         return check_answer(question, self._find(question))
 
     def _find(self, question: Question) -> JSONLike:
@@ -169,7 +169,7 @@ class _Answers:
             raise LookupError(f"no answer for the question {text!r}: add it to answers={{...}}")
         return self._answers[known]
 
-    async def withdraw(self, agent: tuple[str, str, str], run: str) -> None:
+    async def withdraw(self, agent: str, *, branch: str, run: str) -> None:
         """Nothing is stored."""
 
 
