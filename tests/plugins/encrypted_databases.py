@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKey, DataKeys, WrappedKey
 from tallystick_node.storage.encryption.database_keys import encrypted_databases, key_for_salt, keys_for, raw_key
 
@@ -34,9 +34,9 @@ def encrypted_test_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterat
         path = Path(database)
         if options.get("uri") or (keys := keys_for(path)) is None:
             return plain_connect(database, **options)
-        return _sqlcipher.connect(path, raw_key(key_for_salt(_sqlcipher.read_salt(path), keys, path)), **options)
+        return sqlcipher.connect(path, raw_key(key_for_salt(sqlcipher.read_salt(path), keys, path)), **options)
 
     with encrypted_databases(tmp_path_factory.getbasetemp(), KEYS), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sqlite3, "connect", connect)
-        patch.setattr(sqlite3, "ProgrammingError", _sqlcipher.library().ProgrammingError)
+        patch.setattr(sqlite3, "ProgrammingError", sqlcipher.library().ProgrammingError)
         yield

@@ -90,7 +90,7 @@ class Context:
         self._state = ReplicaState(
             actor=origin.actor,
             store=store,
-            unix_ms=calls.outside.unix_ms,
+            unix_ms=calls.runtime.unix_ms,
             on_changes=self._audience.notify,
             check_edit=self._audience.check_edit,
         )
@@ -103,7 +103,7 @@ class Context:
         )
         self._views = Views(self, self._make_claims)
         self._resolver = OverlapResolver(self, self._views, self._stored, calls, origin.ref)
-        self._holder = calls.outside.new_key()
+        self._holder = calls.runtime.new_key()
         self._runner: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -202,7 +202,7 @@ class Context:
 
     def unix_ms(self) -> int:
         """Return this machine's time in milliseconds since 1970."""
-        return self._calls.outside.unix_ms()
+        return self._calls.runtime.unix_ms()
 
     def map(self, name: str) -> MapView:
         """Return a view of a root as a map. Of concurrent writes to a key, one wins."""
@@ -499,7 +499,7 @@ def _open_claims(calls: Calls, namespace: str, actor: str, guid: bytes, root: st
     )
     return Claims(
         log,
-        calls.outside,
+        calls.runtime,
         actor=actor,
         holder=holder,
         background=calls.background,

@@ -54,18 +54,18 @@ class LeaderContacts:
         if self._known(endpoint) is Contact.NO_MAJORITY:
             return Contact.NO_MAJORITY
         contact = await self._ask(endpoint)
-        self._checked[endpoint] = self._calls.outside.clock(), contact
+        self._checked[endpoint] = self._calls.runtime.clock(), contact
         return contact
 
     async def _recent(self, endpoint: Endpoint) -> Contact:
         if (known := self._known(endpoint)) is not None:
             return known
-        self._checked[endpoint] = self._calls.outside.clock(), Contact.HAS_LEADER  # other streams don't ask meanwhile
+        self._checked[endpoint] = self._calls.runtime.clock(), Contact.HAS_LEADER  # other streams don't ask meanwhile
         return await self.check(endpoint)
 
     def _known(self, endpoint: Endpoint) -> Contact | None:
         checked = self._checked.get(endpoint)
-        is_recent = checked is not None and self._calls.outside.clock() - checked[0] < CHECK_EVERY_S / 2
+        is_recent = checked is not None and self._calls.runtime.clock() - checked[0] < CHECK_EVERY_S / 2
         return checked[1] if checked is not None and is_recent else None
 
     async def _ask(self, endpoint: Endpoint) -> Contact:

@@ -148,7 +148,7 @@ class Presence:
     async def _run(self) -> None:
         calls, attempt = self._calls, 0
         while self._error is None:
-            endpoint = calls.endpoints.for_any(calls.outside.clock())
+            endpoint = calls.endpoints.for_any(calls.runtime.clock())
             try:
                 calls.check_open()
                 await self._join(endpoint)
@@ -160,7 +160,7 @@ class Presence:
                 attempt = 0 if self._joined.is_set() else attempt + 1
             except Unavailable:
                 attempt += 1
-            await asyncio.sleep(wait_s(attempt, calls.outside.rng))
+            await asyncio.sleep(wait_s(attempt, calls.runtime.rng))
 
     async def _join(self, endpoint: Endpoint) -> None:
         """Run one stream until it breaks."""

@@ -109,7 +109,7 @@ class Contexts:
         """Create a context; see `Client.create_context`."""
         request = context_pb2.CreateContextRequest(
             context=self._ref(name),
-            guid=guid if guid is not None else bytes.fromhex(self._calls.outside.new_key()),
+            guid=guid if guid is not None else bytes.fromhex(self._calls.runtime.new_key()),
             actor=self._actor,
             schema=b"" if schema is None else encode(schema),
             seed=seed,

@@ -169,7 +169,7 @@ class Resender:
         try:
             for number, fragment in enumerate([*fragments, b""], 1):
                 message = context_pb2.SyncUpdate(number=number, update=fragment, cause=RESENT_CAUSE, epoch=epoch)
-                message.time_unix_ms = self._calls.outside.unix_ms()
+                message.time_unix_ms = self._calls.runtime.unix_ms()
                 await stream.send(context_pb2.SyncRequest(update=message))
             while not (response := await stream.read(MERGE_S)).HasField("ack"):
                 if response.HasField("refused"):

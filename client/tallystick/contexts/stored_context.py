@@ -453,12 +453,12 @@ class SnapshotReader:
         calls, retry = self._calls, self._calls.retry(timeout_s)
         while True:
             calls.check_open()
-            endpoint = calls.endpoints.for_any(calls.outside.clock())
+            endpoint = calls.endpoints.for_any(calls.runtime.clock())
             try:
-                return await self._pull_once(endpoint, request, retry.deadline_s - calls.outside.clock())
+                return await self._pull_once(endpoint, request, retry.deadline_s - calls.runtime.clock())
             except AttemptError as attempt:
                 calls.failed(endpoint, attempt.failure)
-                pause_s = retry.after(attempt.failure, calls.outside.clock())
+                pause_s = retry.after(attempt.failure, calls.runtime.clock())
             await asyncio.sleep(pause_s)
 
     async def _pull_once(

@@ -88,7 +88,7 @@ class SyncLink:
         self._calls, self._contexts = calls, contexts
         self._origin, self._state, self._store = origin, state, store
         self._stream: Stream | None = None
-        self._new_guid = bytes.fromhex(calls.outside.new_key())
+        self._new_guid = bytes.fromhex(calls.runtime.new_key())
         self._is_created = False
         self.status = SyncStatus(origin.after)
         self.supply = WriterIdPool(calls, writers, origin.ref.name, state, store, self.status)
@@ -113,7 +113,7 @@ class SyncLink:
     async def seek_majority(self) -> bool:
         """Return whether a node with a leader is in reach. Move the stream there at once if its node has none."""
         stream = self._stream
-        endpoint = stream.endpoint if stream is not None else self._calls.endpoints.for_any(self._calls.outside.clock())
+        endpoint = stream.endpoint if stream is not None else self._calls.endpoints.for_any(self._calls.runtime.clock())
         contact = await self._contexts.contacts.check(endpoint)
         if contact is Contact.BETTER_NODE and stream is not None:
             _leave(stream)
@@ -122,7 +122,7 @@ class SyncLink:
     async def _once(self) -> None:
         """Run one stream, and handle its end."""
         calls, status = self._calls, self.status
-        endpoint = calls.endpoints.for_any(calls.outside.clock())
+        endpoint = calls.endpoints.for_any(calls.runtime.clock())
         try:
             calls.check_open()
             async with Stream(calls, endpoint) as self._stream:
@@ -149,7 +149,7 @@ class SyncLink:
             await self._pause(failure.retry_after_s)
 
     async def _pause(self, at_least_s: float = 0.0) -> None:
-        await asyncio.sleep(max(at_least_s, wait_s(self.status.failures, self._calls.outside.rng)))
+        await asyncio.sleep(max(at_least_s, wait_s(self.status.failures, self._calls.runtime.rng)))
         self.status.failures += 1
 
     async def _on_refused(self, error: TallystickError) -> None:
@@ -217,7 +217,7 @@ class SyncLink:
         state, status = self._state, self.status
         status.is_draining = False
         receiving = UpdateReceiver(stream, state, status)
-        sending = UpdateSender(stream, state, self._store, status, self._reuse, self._calls.outside.clock)
+        sending = UpdateSender(stream, state, self._store, status, self._reuse, self._calls.runtime.clock)
         is_whole = status.exchange is not None or not state.guid
         opening = self._open_message(is_whole=is_whole)
         await stream.send(context_pb2.SyncRequest(open=opening))

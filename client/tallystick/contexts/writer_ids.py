@@ -166,7 +166,7 @@ class WriterIdPool:
         self._name = name
         self._kept: KeptWriter | None = None
         self.has_spares = False
-        self.incarnation = bytes.fromhex(calls.outside.new_key())
+        self.incarnation = bytes.fromhex(calls.runtime.new_key())
         self.continued: dict[int, int] = {}
         self.presence_clock = 0
 
@@ -229,7 +229,7 @@ class WriterIdPool:
         self._status.takes_drawn_writers = True
         with convert_panics():
             known = read_state_vector(pycrdt.get_state(kept.base)) if kept.base else {}
-        return draw(self._calls.outside.new_key, known.keys() | {row.writer for row in kept.rows})
+        return draw(self._calls.runtime.new_key, known.keys() | {row.writer for row in kept.rows})
 
     async def fresh(self, known: Mapping[int, int], *, is_needed: bool) -> int | None:
         """Return an id for a document that is about to be replaced, or None if no majority answers and none is needed.
@@ -244,7 +244,7 @@ class WriterIdPool:
         if self._status.takes_drawn_writers:
             if kept is not None and self._continues(kept, kept.guid, kept.epoch, known):
                 return kept.writer
-            return draw(self._calls.outside.new_key, known)
+            return draw(self._calls.runtime.new_key, known)
         try:
             return await self._writers.take()
         except (Unavailable, Undecided):
@@ -277,7 +277,7 @@ class WriterIdPool:
             except (Unavailable, Undecided, Corrupt):
                 if state.error is not None:
                     return
-                await asyncio.sleep(wait_s(attempt, self._calls.outside.rng))
+                await asyncio.sleep(wait_s(attempt, self._calls.runtime.rng))
                 attempt += 1
             except TallystickError:  # the context is closed, or ids are refused, which edits report
                 return
@@ -286,4 +286,4 @@ class WriterIdPool:
 
 
 def _boot_unix_s(calls: Calls) -> float:
-    return calls.outside.unix_ms() / 1000 - calls.outside.clock()
+    return calls.runtime.unix_ms() / 1000 - calls.runtime.clock()

@@ -52,7 +52,7 @@ async def chunks(
     at, retry = first, calls.retry(timeout_s)
     while at < len(manifest):
         calls.check_open()
-        endpoint = calls.endpoints.for_any(calls.outside.clock())
+        endpoint = calls.endpoints.for_any(calls.runtime.clock())
         request = payload_pb2.GetPayloadRequest(
             namespace=namespace,
             options=calls.session.read_options(Consistency.SESSION),
@@ -67,7 +67,7 @@ async def chunks(
                     retry = calls.retry(timeout_s)
         except AttemptError as attempt:
             calls.failed(endpoint, attempt.failure)
-            await asyncio.sleep(retry.after(attempt.failure, calls.outside.clock()))
+            await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
 
 
 async def _read_from_node(

@@ -61,7 +61,7 @@ class PauseLeases:
 
     def lease(self, ref: common_pb2.AgentRef, fence: WriteEpoch, *, holder: str = "", wait_s: float = 0.0) -> Lease:
         """Return one of them, to be acquired."""
-        holder = holder or holder_name(self._actor or "pause", self.calls.outside.new_key())
+        holder = holder or holder_name(self._actor or "pause", self.calls.runtime.new_key())
         return Lease(self.calls, ref, fence, actor=self._actor, holder=holder, ttl_s=DEFAULT_TTL_S, wait_s=wait_s)
 
     async def describe(self, ref: common_pb2.AgentRef) -> LeaseInfo:
@@ -106,7 +106,7 @@ class Pause:
     async def __aenter__(self) -> Self:
         self._fence.check_free()
         leases = self._leases
-        deadline_s = leases.calls.outside.clock() + self._wait_s
+        deadline_s = leases.calls.runtime.clock() + self._wait_s
         async with AsyncExitStack() as stack:
             request = leases.lease(leases.asked, self._held.request, wait_s=self._wait_s)
             try:
@@ -154,7 +154,7 @@ class Pause:
             elif (await leases.describe(leases.granted)).holder == _grant(held.request.epoch, lease.epoch):
                 held.epoch = lease.epoch
                 return
-            if leases.calls.outside.clock() >= deadline_s:
+            if leases.calls.runtime.clock() >= deadline_s:
                 raise self._refusal(
                     "has not paused in time: {} is still in a step, or holds the lease outside a run", lease.holder
                 )
@@ -165,7 +165,7 @@ class Pause:
         async with self._asking_again:
             if epoch == self._fence.epoch:
                 await self._own.aclose()
-                await self._wait_for_lease(self._leases.calls.outside.clock() + self._wait_s)
+                await self._wait_for_lease(self._leases.calls.runtime.clock() + self._wait_s)
 
     def _refusal(self, problem: str, holder: str) -> Conflict:
         message = f"agent {self._leases.log.agent!r} {problem.format(place_of(holder))}"

@@ -16,7 +16,7 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick._util import signatures as _signatures
+from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.leases.watchdog import renewed_for
 from tallystick.runs import pitfalls
@@ -274,7 +274,7 @@ def step_function(
     Raises:
         Invalid: the options do not fit the function or each other.
     """
-    signature = _signatures.signature(function)
+    signature = signatures.signature(function)
     label = name if name is not None else function_name(function)
     per = (once_per,) if isinstance(once_per, str) else tuple(once_per)
     if attempts is None and per and EFFECT_KEY not in signature.parameters and retry.retry_on is None:

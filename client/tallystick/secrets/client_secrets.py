@@ -25,7 +25,7 @@ class Secrets:
         self._calls = calls
         self._entries = entries
         guard = calls.guard
-        self._fetcher = guard.fetcher if guard else Fetcher((), Redaction(kinds=False), calls.outside.clock)
+        self._fetcher = guard.fetcher if guard else Fetcher((), Redaction(kinds=False), calls.runtime.clock)
 
     async def resolve(self, value: JSONLike | Secret, *, refresh: bool = False, timeout_s: float | None = None) -> Any:
         """Return the `Secret` for a reference, or a copy of a value with a `Secret` for each reference in it.

@@ -478,7 +478,7 @@ def token(connection: Connection, name: str, days: float) -> None:
 
 async def _add_token(connection: Connection, name: str, days: float) -> tuple[NewToken, Rules]:
     async with _open_client(connection) as client:
-        made = make_token(name, client.outside.unix_ms() + round(days * _DAY_MS))
+        made = make_token(name, client.runtime.unix_ms() + round(days * _DAY_MS))
 
         def edit(rules: Rules) -> Rules:
             nonlocal made

@@ -433,7 +433,7 @@ def _is_timeout(timer: ScheduledCall) -> bool:
 
 def is_cut_off(calls: Calls, is_unreachable: Callable[[str, str], bool]) -> bool:
     """Return whether a client has no connection, and cannot open one."""
-    outside = calls.outside
+    outside = calls.runtime
     if not isinstance(outside, SimEnvironment):
         return False
     for endpoint in calls.endpoints.all():

@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick._os.system import sync_file
 from tallystick_node.host.system import UNREADABLE, drop_cached
 from tallystick_node.storage.encryption.database_keys import key_for_salt, keys_for, raw_key
@@ -93,13 +93,13 @@ def forget_cached(path: Path) -> None:
 def _is_valid(path: Path) -> bool:
     """Return whether SQLite finds no damage in a database. Changes nothing."""
     uri, data_keys = f"{path.absolute().as_uri()}?mode=ro", keys_for(path)
-    failure: type[Exception] = sqlite3.Error if data_keys is None else _sqlcipher.library().Error
+    failure: type[Exception] = sqlite3.Error if data_keys is None else sqlcipher.library().Error
     try:
         if data_keys is None:
             connection = sqlite3.connect(uri, uri=True)
         else:
-            key = key_for_salt(_sqlcipher.read_salt(path), data_keys, path)
-            connection = _sqlcipher.connect(uri, raw_key(key), uri=True)
+            key = key_for_salt(sqlcipher.read_salt(path), data_keys, path)
+            connection = sqlcipher.connect(uri, raw_key(key), uri=True)
         with contextlib.closing(connection):
             return connection.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
     except (failure, UnicodeDecodeError, OSError, KeysError):

@@ -17,7 +17,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick._os.private_files import make_private
 from tallystick._os.system import SQLITE_FULL_SYNC
 from tallystick_node.storage.disk_failures import disk_error
@@ -105,12 +105,12 @@ class SqliteConnection:
             connection: sqlite3.Connection = sqlite3.connect(self._uri, **options)
             return connection
         try:
-            salt = _sqlcipher.read_salt(self.path)
+            salt = sqlcipher.read_salt(self.path)
         except OSError as error:
             raise disk_error(self.path, error.strerror or str(error), is_content_unsure=True) from error
         key = key_for_salt(salt, self._data_keys, self.path)
         self._is_encrypted = key is not None
-        return _sqlcipher.connect(self._uri, raw_key(key), flags=_sqlcipher.EXTENDED_CODES, **options)
+        return sqlcipher.connect(self._uri, raw_key(key), flags=sqlcipher.EXTENDED_CODES, **options)
 
     def _new_key(self) -> bytes | None:
         return None if self._data_keys is None else raw_key(self._data_keys.newest.file_key("database"))
@@ -211,14 +211,14 @@ class SqliteConnection:
                 copy.execute("PRAGMA synchronous = OFF").close()
                 self._connection.backup(copy, pages=step_pages, progress=lambda *_: between())
             if self._data_keys is not None and not self._is_encrypted:  # pages are copied only between equal kinds
-                _sqlcipher.convert(target, None, self._new_key())
+                sqlcipher.convert(target, None, self._new_key())
         except self._failures as error:
             raise self._translate(error) from error
 
     def _open_copy(self, target: Path) -> sqlite3.Connection:
         if self._data_keys is None:
             return sqlite3.connect(target, isolation_level=None)
-        return _sqlcipher.connect(target, self._new_key() if self._is_encrypted else None, isolation_level=None)
+        return sqlcipher.connect(target, self._new_key() if self._is_encrypted else None, isolation_level=None)
 
     def vacuum_into(self, target: Path) -> None:
         """Write the database without its free pages into a new file, which has a new key in a folder with keys."""
@@ -227,7 +227,7 @@ class SqliteConnection:
             self.execute("VACUUM INTO ?", (target.absolute().as_uri(),))
             return
         try:
-            _sqlcipher.export(self._connection, target, self._new_key())
+            sqlcipher.export(self._connection, target, self._new_key())
         except self._failures as error:
             raise self._translate(error) from error
 
@@ -238,7 +238,7 @@ class SqliteConnection:
         try:
             yield
         except self._failures as error:
-            if _sqlcipher.error_code(error) != sqlite3.SQLITE_INTERRUPT:
+            if sqlcipher.error_code(error) != sqlite3.SQLITE_INTERRUPT:
                 raise
             raise InterruptedError(errno.EINTR, "stopped", str(self.path)) from None
         finally:
@@ -261,12 +261,12 @@ class SqliteConnection:
 
 def sqlcipher_failures() -> tuple[type[Exception], ...]:
     """Return the errors of sqlcipher3 that `translate` takes."""
-    return (_sqlcipher.library().Error, UnicodeDecodeError)
+    return (sqlcipher.library().Error, UnicodeDecodeError)
 
 
 def translate(error: Exception, path: Path) -> Exception:
     """Return the error of the storage for one of sqlite3 or sqlcipher3, or the same error if it is a bug."""
-    code = _sqlcipher.error_code(error)
+    code = sqlcipher.error_code(error)
     if code is None:
         # sqlite3 failed to decode text, of a row or of an error message, as UTF-8.
         unreadable = isinstance(error, UnicodeDecodeError) or type(error).__name__ == "OperationalError"

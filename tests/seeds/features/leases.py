@@ -108,7 +108,7 @@ class LeaseClient:
         request = state_pb2.AppendRequest(
             agent=common_pb2.AgentRef(namespace=client.namespace, agent=agent),
             mutations=[mutation_message(Mutation.of(ops.append("/log", element)))],
-            idempotency_key=calls.outside.new_key(),
+            idempotency_key=calls.runtime.new_key(),
             epoch=epoch,
             actor=self._name,
         )

@@ -82,7 +82,7 @@ class PayloadCalls:
         self, payload_id: bytes, how: Consistency, *, offset: int = 0, length: int | None = None
     ) -> list[payload_pb2.GetPayloadResponse]:
         """Return the parts of a payload from one node, without retries."""
-        endpoint = self._calls.endpoints.for_any(self._calls.outside.clock())
+        endpoint = self._calls.endpoints.for_any(self._calls.runtime.clock())
         try:
             await self._calls.ready(endpoint, self._calls.timeout_s)
         except AttemptError as attempt:

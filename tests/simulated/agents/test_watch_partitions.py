@@ -76,7 +76,7 @@ def test_a_watch_that_reaches_no_node_with_a_leader_stays_until_the_partition_en
                 with cluster.partitioned(["a"], ["b"], ["c"]):
                     for _ in range(12):
                         await asyncio.sleep(1)
-                        assert client._calls.endpoints.for_any(client._calls.outside.clock()) is endpoint
+                        assert client._calls.endpoints.for_any(client._calls.runtime.clock()) is endpoint
                 await client.agent("x").append(ops.set("/n", 2))
                 assert await waiting == 2
 

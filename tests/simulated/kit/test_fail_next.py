@@ -26,7 +26,7 @@ def left(cluster, name="clients"):
 def test_requests_fail_before_or_after_their_effect(transport, after_effect):
     async def scenario(cluster):
         client, witness = cluster.connect(), cluster.connect_via("a").agent("x")
-        client._calls.outside.transport = transport
+        client._calls.runtime.transport = transport
         agent = client.agent("x")
         for _ in range(20):  # until the client has changed to its transport
             await agent.append(ops.set("/list", []))

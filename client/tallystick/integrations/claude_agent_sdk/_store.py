@@ -240,7 +240,7 @@ async def _append_part(client: Client, names: _Names, key: SessionKey, entries: 
         except Conflict as error:
             if error.reason is not Reason.SEQ_CONFLICT:
                 raise
-            await asyncio.sleep(wait_s(attempt, client.outside.rng))
+            await asyncio.sleep(wait_s(attempt, client.runtime.rng))
         except Invalid as error:
             path = error.metadata.get("path", "")
             if path.startswith(_UUIDS):
@@ -276,7 +276,7 @@ async def _next_summary(
         snapshot = await client.agent(names.session(key)).read()
     except NotFound:
         return 0, [
-            ops.set(f"{_CREATION}/{client.outside.new_key()}", value=True),
+            ops.set(f"{_CREATION}/{client.runtime.new_key()}", value=True),
             ops.set(_ID, await pack(client, key["session_id"])),
             ops.set(_SUMMARY, await pack(client, _without_time(fold_session_summary(None, key, entries)))),
         ]

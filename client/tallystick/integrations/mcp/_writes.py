@@ -46,7 +46,7 @@ class Write(OfAgent):
 
     def key(self, client: Client) -> str:
         """Return the given key, or a new one."""
-        return self.idempotency_key or client.outside.new_key()
+        return self.idempotency_key or client.runtime.new_key()
 
 
 class Change(Arguments):

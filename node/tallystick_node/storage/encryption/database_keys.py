@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick_node.storage.encryption.data_keys import DataKeys, FileKey
 from tallystick_node.storage.errors import UnsuitableLibraryError
 
@@ -55,7 +55,7 @@ def encrypted_databases(folder: Path, data_keys: DataKeys | None) -> Iterator[No
 def check_sqlcipher() -> None:
     """Raise `UnsuitableLibraryError` if sqlcipher3 is not installed."""
     try:
-        _sqlcipher.library()
+        sqlcipher.library()
     except ImportError as error:
         raise UnsuitableLibraryError(str(error)) from error
 
@@ -81,7 +81,7 @@ def key_for_salt(salt: bytes, data_keys: DataKeys, path: Path) -> FileKey | None
     Raises:
         KeyringMissingError: none of the data keys is that of the file.
     """
-    if salt == _sqlcipher.PLAIN_START:
+    if salt == sqlcipher.PLAIN_START:
         return None
     if not any(salt):  # zeros: damage, or a power cut during the first write, which SQLite undoes
         return data_keys.newest.file_key("database")

@@ -15,7 +15,7 @@ from typing import IO, Final
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick._os.private_files import open_private
 from tallystick_node.storage.disk_failures import forget_cached
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, SALT_BYTES, DataKey, DataKeys, FileKey, WrappedKey
@@ -46,7 +46,7 @@ _LEFT_BY_CRASH: Final = (
     "state.db.incoming-*",
     "state.db.export-*",
     "contexts.db.export-*",
-    *(pattern + _sqlcipher.CONVERTING_SUFFIX for pattern in KEPT_PATTERNS),
+    *(pattern + sqlcipher.CONVERTING_SUFFIX for pattern in KEPT_PATTERNS),
 )
 
 _PAGE_BYTES: Final = 4096
@@ -82,13 +82,13 @@ def _key(path: Path, data_keys: DataKeys | None) -> FileKey | None:
 
 
 def _is_salt(start: bytes) -> bool:
-    return len(start) == SALT_BYTES and any(start) and start != _sqlcipher.PLAIN_START
+    return len(start) == SALT_BYTES and any(start) and start != sqlcipher.PLAIN_START
 
 
 def _first_bytes(path: Path) -> bytes:
     if keys_for(path) is not None:
         with _translating(path):
-            return _sqlcipher.read_salt(path)
+            return sqlcipher.read_salt(path)
     try:
         with path.open("rb") as file:
             return file.read(SALT_BYTES)
@@ -114,13 +114,13 @@ def convert_database(
         return
     check_sqlcipher()
     start = _first_bytes(path)
-    if start == (_sqlcipher.PLAIN_START if target is None else target.salt):
+    if start == (sqlcipher.PLAIN_START if target is None else target.salt):
         return
     if (start if _is_salt(start) else None) != (None if source is None else source.salt):
         raise WrongKeyError(f"{path} has another key than the one that is given, or its first bytes are damaged")
     forget_cached(path)
     with _translating(path):
-        _sqlcipher.convert(path, raw_key(source), raw_key(target), after_step)
+        sqlcipher.convert(path, raw_key(source), raw_key(target), after_step)
 
 
 @contextmanager
@@ -129,7 +129,7 @@ def _translating(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlcipher_failures() as error:
-        if _sqlcipher.error_code(error) == sqlite3.SQLITE_BUSY:
+        if sqlcipher.error_code(error) == sqlite3.SQLITE_BUSY:
             raise DataFolderInUseError(in_use) from error
         raise translate(error, path) from error
     except OSError as error:
@@ -186,9 +186,9 @@ def _has_encrypted_frames(path: Path, target: DataKey | None) -> bool:
 
 
 def _convert_to(path: Path, source: FileKey | None, target: DataKey | None) -> None:
-    _sqlcipher.remove(Path(f"{path.resolve()}{_sqlcipher.CONVERTING_SUFFIX}"))
+    sqlcipher.remove(Path(f"{path.resolve()}{sqlcipher.CONVERTING_SUFFIX}"))
     if not path.exists() or path.stat().st_size == 0:
-        _sqlcipher.remove(path)  # SQLite would drop a WAL that has no database
+        sqlcipher.remove(path)  # SQLite would drop a WAL that has no database
     elif target is None:
         convert_database(path, source, None)
     elif source is None or source.salt[:ID_BYTES] != target.stored.key_id:
@@ -237,7 +237,7 @@ def _convert_kept_file(path: Path, data_keys: DataKeys | None, target: DataKey |
 
 def _convert_pages(path: Path, key: FileKey, target: DataKey | None) -> None:
     """The WAL fits only the encrypted pages: as much of it as SQLite can read is moved into the file first."""
-    with contextlib.suppress(*sqlcipher_failures()), closing(_sqlcipher.connect(path, raw_key(key))) as connection:
+    with contextlib.suppress(*sqlcipher_failures()), closing(sqlcipher.connect(path, raw_key(key))) as connection:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     for suffix in ("-wal", "-shm"):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
@@ -247,7 +247,7 @@ def _convert_pages(path: Path, key: FileKey, target: DataKey | None) -> None:
 
 def _decrypted_pages(file: IO[bytes], key: FileKey) -> Iterator[bytes]:
     """Yield a plain database. No HMAC is checked, so that the damage is kept."""
-    start = _sqlcipher.PLAIN_START
+    start = sqlcipher.PLAIN_START
     while len(page := file.read(_PAGE_BYTES)) == _PAGE_BYTES:
         content, reserved = page[len(start) : -_RESERVED_BYTES], page[-_RESERVED_BYTES:]
         decryptor = Cipher(algorithms.AES(key.key), modes.CBC(reserved[:_IV_BYTES])).decryptor()
@@ -264,12 +264,12 @@ def _rewrite(path: Path, content: Iterable[bytes], target: DataKey | None) -> No
     if RealFiles().free_bytes(path.parent) < size_bytes:
         problem = f"the disk has no space for a copy of {size_bytes:,} bytes; the node doesn't need this file"
         raise DiskFullError(errno.ENOSPC, problem, str(path))
-    copy = path.with_name(path.name + _sqlcipher.CONVERTING_SUFFIX)
+    copy = path.with_name(path.name + sqlcipher.CONVERTING_SUFFIX)
     encryptor = None if target is None else Encryptor(target)
     try:
         with open_private(copy, "wb") as file:
             file.writelines(content if encryptor is None else map(encryptor.update, content))
             file.write(b"" if encryptor is None else encryptor.finish())
-        _sqlcipher.replace(path, copy)
+        sqlcipher.replace(path, copy)
     finally:
         copy.unlink(missing_ok=True)

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from tallystick._encryption import sqlcipher as _sqlcipher
+from tallystick._encryption import sqlcipher
 from tallystick_node.storage.disk_failures import diagnose
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.databases import (
@@ -149,7 +149,7 @@ def test_a_failing_disk_is_neither_damage_nor_another_key(tmp_path):
 
 def test_an_unreadable_salt_is_a_failing_disk_and_no_unknown_key(tmp_path, monkeypatch):
     """The file is empty for one read after it was opened, for which SQLCipher makes up a salt."""
-    path, opened = crashed_database(tmp_path / "db", OLD), _sqlcipher.connect
+    path, opened = crashed_database(tmp_path / "db", OLD), sqlcipher.connect
     stored = path.read_bytes()
 
     def again(*arguments, **options):
@@ -159,10 +159,10 @@ def test_an_unreadable_salt_is_a_failing_disk_and_no_unknown_key(tmp_path, monke
     def first(*arguments, **options):
         connection = opened(*arguments, **options)
         path.write_bytes(b"")
-        monkeypatch.setattr(_sqlcipher, "connect", again)
+        monkeypatch.setattr(sqlcipher, "connect", again)
         return connection
 
-    monkeypatch.setattr(_sqlcipher, "connect", first)
+    monkeypatch.setattr(sqlcipher, "connect", first)
     with pytest.raises(DiskFailedError, match="its first bytes cannot be read"):
         read_rows(path)
     assert read_rows(path) == ROWS
