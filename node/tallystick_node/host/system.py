@@ -1,4 +1,4 @@
-"""All that the node does differently on Linux and macOS. Syncs are in `tallystick._os.system`, as the client has them."""
+"""All that the node does differently on Linux and macOS. It shares `tallystick._os.system` with the client."""
 
 from __future__ import annotations
 
