@@ -24,7 +24,6 @@ from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, Endpoints, parse_address
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
-from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
 from tallystick._rpc.watch import watch
@@ -40,7 +39,7 @@ from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
-from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.errors import Invalid
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention

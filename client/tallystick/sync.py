@@ -409,25 +409,207 @@ class SyncClient:
             self._portal, self._inner.leases(prefix=prefix, consistency=consistency, timeout_s=timeout_s)
         )
 
-    def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> NodeStatus:
-        """Return the status of the node at an endpoint; None: of any node that answers.
+    def overview(
+        self,
+        *,
+        state: Activity | str | None = None,
+        prefix: str = "",
+        after: str = "",
+        limit: int = 100,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Overview:
+        """Count the agents that are working, waiting for a person, idle and stopped, and return a page of them.
+
+        Agents that hold a lease or have a question are included even before their first write. A node looks at all
+        agents for the first call, and later only at those that have changed, so polling is cheap.
+
+        Example:
+            overview = client.overview(state="waiting")
+            print(overview.counts[Activity.WORKING], "work; waiting:", [agent.name for agent in overview.agents])
+
+        Args:
+            state: list only agents with this `Activity`. All are counted.
+            prefix: count and list only names with this prefix.
+            after: list only names that sort after this one: `next_after` of the previous page.
+            limit: maximum number of agents in the page, up to 1000.
 
         Raises:
-            Unavailable: the node does not answer.
+            Invalid: an argument is not valid.
+            Unavailable: `BEHIND`, the node has an older version.
         """
-        return self._portal.run(self._inner.status(endpoint, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.overview(
+                state=state, prefix=prefix, after=after, limit=limit, consistency=consistency, timeout_s=timeout_s
+            )
+        )
 
-    def statuses(self, *, timeout_s: float = STATUS_TIMEOUT_S) -> tuple[EndpointStatus, ...]:
-        """Return the status of each known endpoint and each member; a node that does not answer has an `error`."""
-        return self._portal.run(self._inner.statuses(timeout_s=timeout_s))
+    def watch(
+        self,
+        *,
+        agent: str | None = None,
+        prefix: str | None = None,
+        after: Revision | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncIterator[Event]:
+        """Yield committed events, each once and in order. If a node fails, the watch resumes at another one.
 
-    def close(self) -> None:
-        """Close all connections. Calls in progress fail: reads with `Unavailable`, writes with `Undecided`.
+        It also leaves a node that is cut off from the leader, within 8 seconds, if it can reach one that is not.
 
-        Before that, it waits up to 1 s for clean-up requests of cancelled calls, such as the release of a lease. If
-        the caller is cancelled, closing finishes in the background.
+        Events of an agent come from all of its branches; each event names its branch. Under access rules, those of
+        agents and contexts that this client may not read are left out.
+
+        Args:
+            agent: only this agent. Not together with `prefix`.
+            prefix: only agents with this name prefix. Without `agent` and `prefix`: all agents and contexts of the
+                namespace.
+            after: events after this revision; None: events from the first step of the iteration on.
+            timeout_s: how long to retry without reaching any node; None: without limit.
+
+        Raises:
+            Compacted: the events after the revision are no longer kept, or the cluster was restored or created again
+                since: rehydrate, then watch from there.
         """
-        self._portal.close(self._inner.close)
+        return SyncIterator(
+            self._portal, self._inner.watch(agent=agent, prefix=prefix, after=after, timeout_s=timeout_s)
+        )
+
+    @property
+    def observed(self) -> Observed:
+        """The logs and contexts that this client has read, by reads, watches and open contexts."""
+        return self._inner.observed
+
+    def observe(self, observed: Observed) -> None:
+        """Record reads made elsewhere, for example those that another program sent with `Observed.to_json`.
+
+        Example:
+            client.observe(Observed.from_json(message["observed"]))
+        """
+        self._inner.observe(observed)
+
+    def compare(
+        self,
+        a: LogPoint | str,
+        b: LogPoint | str,
+        *,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Comparison:
+        """Return whether mutation `a` happened before `b`, after it, or concurrently, and the evidence.
+
+        A mutation happens after all earlier ones of its log, and after everything that its writer had read, as far as
+        clients recorded their reads.
+
+        Example:
+            if (client.compare("planner@12", "worker@7")).relation is CausalRelation.CONCURRENT: ...
+
+        Args:
+            a: a point of a log, or its text in the form that `LogPoint.parse` accepts.
+            b: likewise.
+
+        Raises:
+            NotFound: the agent or the mutation does not exist.
+            Compacted: retention has removed the mutation.
+        """
+        return self._portal.run(self._inner.compare(a, b, consistency=consistency, timeout_s=timeout_s))
+
+    def changed(
+        self,
+        observed: Observed | None = None,
+        *,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Changes:
+        """Return which of the observed logs and contexts have changed since they were read.
+
+        Example:
+            if client.changed(checkpoint.observed): ...  # think again
+
+        Args:
+            observed: the reads to check; None: all reads of this client.
+        """
+        return self._portal.run(self._inner.changed(observed, consistency=consistency, timeout_s=timeout_s))
+
+    def watch_changed(
+        self, observed: Observed | None = None, *, timeout_s: float | None = None
+    ) -> SyncIterator[Changes]:
+        """Yield the result of `changed` at once, and again after each further change of the observed logs and contexts.
+
+        Args:
+            observed: at most 64 logs and 16 contexts; None: all that this client has read until now.
+            timeout_s: how long to retry without reaching any node; None: without limit.
+        """
+        return SyncIterator(self._portal, self._inner.watch_changed(observed, timeout_s=timeout_s))
+
+    def questions(
+        self,
+        *,
+        agent: str | None = None,
+        follow: bool = False,
+        limit: int | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncIterator[Question]:
+        """Yield the open questions of agents to people (`Agent.ask`), oldest first.
+
+        Args:
+            agent: only those of this agent.
+            follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
+                once more.
+            limit: read only the questions that were stored first, at most this many. Not with `follow`.
+            timeout_s: limits each call to the nodes.
+
+        Raises:
+            Invalid: `limit` is below 1, or is given with `follow`.
+        """
+        return SyncIterator(
+            self._portal, self._inner.questions(agent=agent, follow=follow, limit=limit, timeout_s=timeout_s)
+        )
+
+    def answer(
+        self,
+        id: str,
+        value: JSONLike,
+        *,
+        agent: str | None = None,
+        cause: str = "",
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Answer an open question. Each is answered once.
+
+        Example:
+            for question in client.questions():
+                client.answer(question.id, input(question.value) == "yes")
+
+        Args:
+            id: `Question.id`.
+            value: `True` or `False`, or JSON that fits `Question.response_schema`.
+            agent: the agent that asks; needed if several use this id.
+            cause: the reason for the answer, for the record.
+            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns if the
+                question has this call's answer, and never answers a later question with the same id.
+
+        Raises:
+            NotFound: there is no such question, or it has ended.
+            Conflict: `QUESTION_ANSWERED`, it was already answered.
+            Invalid: the answer does not fit the question, or the key is not one that `Undecided` has named.
+        """
+        self._portal.run(
+            self._inner.answer(
+                id, value, agent=agent, cause=cause, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
+
+    def withdraw(self, id: str, *, agent: str, idempotency_key: str | None = None) -> None:
+        """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
+
+        Args:
+            idempotency_key: if a call with this key has ended a question of this id, return and keep a later one.
+
+        Raises:
+            NotFound: there is no such question.
+        """
+        self._portal.run(self._inner.withdraw(id, agent=agent, idempotency_key=idempotency_key))
 
     def context(
         self,
@@ -547,191 +729,25 @@ class SyncClient:
             self._inner.verify_contexts(name, everywhere=everywhere, deep=deep, timeout_s=timeout_s)
         )
 
-    def watch(
-        self,
-        *,
-        agent: str | None = None,
-        prefix: str | None = None,
-        after: Revision | None = None,
-        timeout_s: float | None = None,
-    ) -> SyncIterator[Event]:
-        """Yield committed events, each once and in order. If a node fails, the watch resumes at another one.
-
-        It also leaves a node that is cut off from the leader, within 8 seconds, if it can reach one that is not.
-
-        Events of an agent come from all of its branches; each event names its branch. Under access rules, those of
-        agents and contexts that this client may not read are left out.
-
-        Args:
-            agent: only this agent. Not together with `prefix`.
-            prefix: only agents with this name prefix. Without `agent` and `prefix`: all agents and contexts of the
-                namespace.
-            after: events after this revision; None: events from the first step of the iteration on.
-            timeout_s: how long to retry without reaching any node; None: without limit.
+    def status(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> NodeStatus:
+        """Return the status of the node at an endpoint; None: of any node that answers.
 
         Raises:
-            Compacted: the events after the revision are no longer kept, or the cluster was restored or created again
-                since: rehydrate, then watch from there.
+            Unavailable: the node does not answer.
         """
-        return SyncIterator(
-            self._portal, self._inner.watch(agent=agent, prefix=prefix, after=after, timeout_s=timeout_s)
-        )
+        return self._portal.run(self._inner.status(endpoint, timeout_s=timeout_s))
 
-    @property
-    def observed(self) -> Observed:
-        """The logs and contexts that this client has read, by reads, watches and open contexts."""
-        return self._inner.observed
+    def statuses(self, *, timeout_s: float = STATUS_TIMEOUT_S) -> tuple[EndpointStatus, ...]:
+        """Return the status of each known endpoint and each member; a node that does not answer has an `error`."""
+        return self._portal.run(self._inner.statuses(timeout_s=timeout_s))
 
-    def observe(self, observed: Observed) -> None:
-        """Record reads made elsewhere, for example those that another program sent with `Observed.to_json`.
+    def close(self) -> None:
+        """Close all connections. Calls in progress fail: reads with `Unavailable`, writes with `Undecided`.
 
-        Example:
-            client.observe(Observed.from_json(message["observed"]))
+        Before that, it waits up to 1 s for clean-up requests of cancelled calls, such as the release of a lease. If
+        the caller is cancelled, closing finishes in the background.
         """
-        self._inner.observe(observed)
-
-    def compare(
-        self,
-        a: LogPoint | str,
-        b: LogPoint | str,
-        *,
-        consistency: Consistency | None = None,
-        timeout_s: float | None = None,
-    ) -> Comparison:
-        """Return whether mutation `a` happened before `b`, after it, or concurrently, and the evidence.
-
-        A mutation happens after all earlier ones of its log, and after everything that its writer had read, as far as
-        clients recorded their reads.
-
-        Example:
-            if (client.compare("planner@12", "worker@7")).relation is CausalRelation.CONCURRENT: ...
-
-        Args:
-            a: a point of a log, or its text in the form that `LogPoint.parse` accepts.
-            b: likewise.
-
-        Raises:
-            NotFound: the agent or the mutation does not exist.
-            Compacted: retention has removed the mutation.
-        """
-        return self._portal.run(self._inner.compare(a, b, consistency=consistency, timeout_s=timeout_s))
-
-    def changed(
-        self,
-        observed: Observed | None = None,
-        *,
-        consistency: Consistency | None = None,
-        timeout_s: float | None = None,
-    ) -> Changes:
-        """Return which of the observed logs and contexts have changed since they were read.
-
-        Example:
-            if client.changed(checkpoint.observed): ...  # think again
-
-        Args:
-            observed: the reads to check; None: all reads of this client.
-        """
-        return self._portal.run(self._inner.changed(observed, consistency=consistency, timeout_s=timeout_s))
-
-    def watch_changed(
-        self, observed: Observed | None = None, *, timeout_s: float | None = None
-    ) -> SyncIterator[Changes]:
-        """Yield the result of `changed` at once, and again after each further change of the observed logs and contexts.
-
-        Args:
-            observed: at most 64 logs and 16 contexts; None: all that this client has read until now.
-            timeout_s: how long to retry without reaching any node; None: without limit.
-        """
-        return SyncIterator(self._portal, self._inner.watch_changed(observed, timeout_s=timeout_s))
-
-    def overview(
-        self,
-        *,
-        state: Activity | str | None = None,
-        prefix: str = "",
-        after: str = "",
-        limit: int = 100,
-        consistency: Consistency | None = None,
-        timeout_s: float | None = None,
-    ) -> Overview:
-        """Count the agents that are working, waiting for a person, idle and stopped, and return a page of them.
-
-        Agents that hold a lease or have a question are included even before their first write. A node looks at all
-        agents for the first call, and later only at those that have changed, so polling is cheap.
-
-        Example:
-            overview = client.overview(state="waiting")
-            print(overview.counts[Activity.WORKING], "work; waiting:", [agent.name for agent in overview.agents])
-
-        Args:
-            state: list only agents with this `Activity`. All are counted.
-            prefix: count and list only names with this prefix.
-            after: list only names that sort after this one: `next_after` of the previous page.
-            limit: maximum number of agents in the page, up to 1000.
-
-        Raises:
-            Invalid: an argument is not valid.
-            Unavailable: `BEHIND`, the node has an older version.
-        """
-        return self._portal.run(
-            self._inner.overview(
-                state=state, prefix=prefix, after=after, limit=limit, consistency=consistency, timeout_s=timeout_s
-            )
-        )
-
-    def questions(
-        self,
-        *,
-        agent: str | None = None,
-        follow: bool = False,
-        limit: int | None = None,
-        timeout_s: float | None = None,
-    ) -> SyncIterator[Question]:
-        """Yield the open questions of agents to people (`Agent.ask`), oldest first.
-
-        Args:
-            agent: only those of this agent.
-            follow: do not end, but yield each new question as it is asked. After a long interruption, open ones come
-                once more.
-            limit: read only the questions that were stored first, at most this many. Not with `follow`.
-            timeout_s: limits each call to the nodes.
-
-        Raises:
-            Invalid: `limit` is below 1, or is given with `follow`.
-        """
-        return SyncIterator(
-            self._portal, self._inner.questions(agent=agent, follow=follow, limit=limit, timeout_s=timeout_s)
-        )
-
-    def answer(
-        self, id: str, value: JSONLike, *, agent: str | None = None, cause: str = "", timeout_s: float | None = None
-    ) -> None:
-        """Answer an open question. Each is answered once.
-
-        Example:
-            for question in client.questions():
-                client.answer(question.id, input(question.value) == "yes")
-
-        Args:
-            id: `Question.id`.
-            value: `True` or `False`, or JSON that fits `Question.response_schema`.
-            agent: the agent that asks; needed if several use this id.
-            cause: the reason for the answer, for the record.
-
-        Raises:
-            NotFound: there is no such question, or it has ended.
-            Conflict: `QUESTION_ANSWERED`, it was already answered.
-            Invalid: the answer does not fit the question.
-        """
-        self._portal.run(self._inner.answer(id, value, agent=agent, cause=cause, timeout_s=timeout_s))
-
-    def withdraw(self, id: str, *, agent: str) -> None:
-        """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
-
-        Raises:
-            NotFound: there is no such question.
-        """
-        self._portal.run(self._inner.withdraw(id, agent=agent))
+        self._portal.close(self._inner.close)
 
 
 class SyncAgent:
@@ -744,865 +760,6 @@ class SyncAgent:
     def __init__(self, portal: Portal, inner: Agent) -> None:
         self._portal = portal
         self._inner = inner
-
-    @property
-    def history(self) -> SyncHistory:
-        """The agent's history: differences, reverts, undo and redo."""
-        return SyncHistory(self._portal, self._inner.history)
-
-    def timeline(
-        self,
-        *,
-        first_seq: int = 1,
-        last_seq: int | None = None,
-        samples: int = 200,
-        limit: int = 200,
-        consistency: Consistency | None = None,
-        timeout_s: float | None = None,
-    ) -> Timeline:
-        """Summarize a range of the log of any length in one call: times, checkpoints, turns, steps, leases, forks.
-
-        Example:
-            for step in (agent.timeline()).open_steps:
-                print(step.name, "began at seq", step.begun_seq)
-
-        Args:
-            first_seq, last_seq: both are included; None: the end of the log. Cut to the retained mutations.
-            samples: maximum number of mutations whose time is returned, up to 1000.
-            limit: maximum length of each other list, up to 1000.
-
-        Raises:
-            NotFound: the agent or the branch does not exist.
-            Unavailable: `BEHIND`, the node has an older version.
-        """
-        return self._portal.run(
-            self._inner.timeline(
-                first_seq=first_seq,
-                last_seq=last_seq,
-                samples=samples,
-                limit=limit,
-                consistency=consistency,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def run(
-        self,
-        function: Callable[..., ResultT],
-        *args: object,
-        resume: bool = True,
-        ttl_s: float = DEFAULT_TTL_S,
-        **kwargs: object,
-    ) -> ResultT:
-        """Run a function whose steps (`tallystick.step`) happen once, also if the program is killed and started again.
-
-        The function is called with this agent and the arguments. The run continues the last one of the same function
-        with the same arguments, unless that has ended. The function then runs again from the top, and its steps,
-        questions and child runs return or raise what they did before. A failed run is continued by the next call, which
-        tries the failed step again; `raise tallystick.GiveUp(error)` ends it for good.
-
-        Example:
-            def support(agent, tickets):
-                for ticket in tickets:
-                    send(ticket["id"], draft(ticket["text"]))
-
-            client.agent("support").run(support, tickets)
-
-        The run holds the agent's lease; it waits without a time limit while another process has it. In a program of
-        `supervise`, or in a block of `lease`, it uses that one.
-
-        Args:
-            args, kwargs: JSON, or what Pydantic converts to it.
-            resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
-            ttl_s: duration of the lease.
-
-        Returns:
-            What the function returns. It is stored only by another run that has called this one.
-
-        Raises:
-            StaleOwner: another client has taken over the agent.
-            Invalid: the function has no name, an argument is not JSON, or the function is not of the client's kind: the
-                asyncio client runs coroutine functions, the blocking one plain functions.
-        """
-        return run_sync(self, self._portal, self._inner, function, *args, resume=resume, ttl_s=ttl_s, **kwargs)
-
-    def ask(
-        self,
-        question: JSONLike,
-        *,
-        id: str | None = None,
-        response_schema: Mapping[str, JSONLike] | type | None = None,
-        timeout_s: float | None = None,
-    ) -> JSON:
-        """Ask a person, and wait for the answer, also across restarts of the program.
-
-        Any client answers: `Client.answer`, or `tallystick answer ID yes`; the log has that command. In a run, the
-        answer counts for this question in this run. A changed question is another one.
-
-        Example:
-            if agent.ask(f"Send this? {answer}"):
-                send(ticket["id"], answer)
-
-        Args:
-            question: a text, or other JSON.
-            id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
-                The question then ends with `Client.withdraw`, or with its agent.
-            response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
-            timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
-                timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.
-
-        Returns:
-            The answer: `True` or `False`, or JSON that fits the schema.
-
-        Raises:
-            TimeoutError: there is no answer in time.
-            NotFound: the question was withdrawn.
-            AlreadyExists: the agent asks another question with this id.
-        """
-        return self._portal.run(self._inner.ask(question, id=id, response_schema=response_schema, timeout_s=timeout_s))
-
-    def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
-        """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
-
-        The threads of an ordinary pool are outside the run, so their calls are not steps.
-
-        Example:
-            with agent.executor(8) as pool:
-                summaries = list(pool.map(summarize, pages))
-
-        Args:
-            max_workers: the number of threads, as for `ThreadPoolExecutor`.
-        """
-        return self._inner.executor(max_workers)
-
-    def use_run(self) -> None:
-        """Make this thread part of the agent's run, for threads that `executor` has not started.
-
-        Its calls then belong to the run itself, even if a step has started the thread.
-
-        Raises:
-            RuntimeError: the agent has no run.
-        """
-        self._inner.use_run()
-
-    def drift(self, state: JSONLike, *, at: Point = None, timeout_s: float | None = None) -> list[StateChange]:
-        """Return the differences between a state in memory and the stored one; see `History.drift`.
-
-        Example:
-            paths = [change.path for change in agent.drift(self.state, at=self.seq)]
-        """
-        return self._portal.run(self._inner.drift(state, at=at, timeout_s=timeout_s))
-
-    def fork(
-        self,
-        branch: str,
-        *,
-        at: Point = None,
-        at_turn: bool = False,
-        exist_ok: bool = False,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> SyncAgent:
-        """Create a branch of this one, which shares the log up to a point. No data is copied.
-
-        Later appends to one branch do not affect the other. The new branch also has the checkpoints and steps of the
-        shared part.
-
-        Example:
-            trial = agent.fork("try-b", at="batch-1")
-            trial.append(ops.set("/plan", "b"))
-
-        Args:
-            branch: name of the new branch, unique among the agent's branches.
-            at: a seq, the name of a checkpoint, or a time; None: the end of the log.
-            at_turn: branch at the end of the last completed turn instead.
-            exist_ok: if a branch of this name exists, return the agent on it, wherever it began.
-
-        Returns:
-            The agent on the new branch, as `client.agent(name, branch=branch)` returns it.
-
-        Raises:
-            AlreadyExists: the agent has a branch of that name.
-            NotFound: the agent, this branch, or the point does not exist.
-            QuotaExceeded: the agent has too many branches, or they are nested too deeply.
-        """
-        return SyncAgent(
-            self._portal,
-            self._portal.run(
-                self._inner.fork(
-                    branch,
-                    at=at,
-                    at_turn=at_turn,
-                    exist_ok=exist_ok,
-                    idempotency_key=idempotency_key,
-                    timeout_s=timeout_s,
-                )
-            ),
-        )
-
-    def copy_to(
-        self,
-        name: str,
-        *,
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> SyncAgent:
-        """Copy this branch to a new agent of the namespace, atomically. The two are independent afterwards.
-
-        The copy has the state and the retained history with the same seqs, and the checkpoints, pins and turns. Its
-        steps have their status and results, but effect keys of their own. Other branches, the lease and open questions
-        are not copied.
-
-        Example:
-            twin = agent.copy_to("support-2")
-
-        Returns:
-            The new agent, as `client.agent(name)` returns it.
-
-        Raises:
-            AlreadyExists: an agent of that name exists.
-            NotFound: this agent or branch does not exist.
-            Conflict: the log does not end at `expected_seq`; or `SCHEMA_CONFLICT`, the new name has another schema.
-            QuotaExceeded: the history has more than 30,000 records or 64 MiB: `compact` it first.
-            StaleOwner: a lease is held on the new name.
-        """
-        return SyncAgent(
-            self._portal,
-            self._portal.run(
-                self._inner.copy_to(
-                    name, expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s
-                )
-            ),
-        )
-
-    def on_branch(self, branch: str) -> SyncAgent:
-        """Return the agent on another branch, which need not exist. Nothing is sent."""
-        return SyncAgent(self._portal, self._inner.on_branch(branch))
-
-    def branches(
-        self, *, consistency: Consistency | None = None, timeout_s: float | None = None
-    ) -> SyncIterator[BranchInfo]:
-        """Yield the agent's branches ordered by name, `main` included. `timeout_s` limits the fetch of each page.
-
-        Raises:
-            NotFound: the agent does not exist.
-        """
-        return SyncIterator(self._portal, self._inner.branches(consistency=consistency, timeout_s=timeout_s))
-
-    def delete_branch(
-        self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
-    ) -> Revision:
-        """Delete this branch. The part of the log that it shares with other branches stays.
-
-        Raises:
-            NotFound: the agent or the branch does not exist.
-            Conflict: `BRANCH_IN_USE`, another branch was forked from this one; or the log does not end at
-                `expected_seq`.
-            Invalid: the branch is `main`, which only `delete` removes.
-        """
-        return self._portal.run(
-            self._inner.delete_branch(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)
-        )
-
-    def delete(
-        self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
-    ) -> Revision:
-        """Delete the agent with its log, state, checkpoints and all branches.
-
-        Raises:
-            NotFound: the agent does not exist.
-            Conflict: the log does not end at `expected_seq`.
-            Invalid: this object is on a branch; use `delete_branch` to delete only the branch.
-        """
-        return self._portal.run(
-            self._inner.delete(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)
-        )
-
-    def erase(
-        self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
-    ) -> Erasure:
-        """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
-
-        It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
-        archives, copies of the agent and shared contexts are not changed.
-
-        Example:
-            done = client.agent("customer-812").erase()
-            assert done.is_complete, (done.unfinished, done.leftovers)
-
-        Args:
-            wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
-            idempotency_key: a repetition with the same key does not erase an agent that was created in between.
-            timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
-
-        Raises:
-            NotFound: there never was such an agent.
-            StaleOwner: another client holds the lease.
-            Invalid: this object is on a branch.
-            Unavailable: `BEHIND`, not all nodes are upgraded to this version.
-        """
-        return self._portal.run(self._inner.erase(wait_s=wait_s, idempotency_key=idempotency_key, timeout_s=timeout_s))
-
-    def outbox(
-        self,
-        path: str | Path,
-        *,
-        patience_s: float = DEFAULT_PATIENCE_S,
-        auto_offline: bool = True,
-        write_back: bool = False,
-        assume_new: bool = False,
-    ) -> SyncOutbox:
-        """Let the agent work offline: `with agent.outbox("migrator.outbox") as box: ...`.
-
-        The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
-        again, and `Outbox.reconcile` then decides what happens to the offline ones.
-
-        Args:
-            path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
-            patience_s: how long an append waits for a majority before the agent goes offline.
-            auto_offline: go offline when no majority can be reached; otherwise such an append fails.
-            write_back: appends return once they are on the local disk and are sent in the background; `Outbox.flush`
-                waits for them.
-            assume_new: if the file is new and no majority answers, start with the state `{}` instead of failing.
-        """
-        return SyncOutbox(
-            self._portal,
-            self._inner.outbox(
-                path, patience_s=patience_s, auto_offline=auto_offline, write_back=write_back, assume_new=assume_new
-            ),
-        )
-
-    def delete_checkpoint(
-        self,
-        name: str,
-        *,
-        missing_ok: bool = False,
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Revision:
-        """Delete a checkpoint with its metadata, also if it is pinned. The name can be used again.
-
-        Branches that share the checkpoint lose it too. The state there can still be read by its seq, until `compact`
-        or retention removes it.
-
-        Example:
-            agent.delete_checkpoint("draft-1")
-
-        Raises:
-            NotFound: the agent does not exist; or the checkpoint does not, and `missing_ok` is False.
-            Invalid: this branch only shares the checkpoint; delete it on the branch that the error names.
-            Conflict: the log does not end at `expected_seq`.
-            StaleOwner: another client holds the lease.
-        """
-        return self._portal.run(
-            self._inner.delete_checkpoint(
-                name,
-                missing_ok=missing_ok,
-                expected_seq=expected_seq,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def delete_checkpoints(
-        self,
-        names: Iterable[str],
-        *,
-        missing_ok: bool = False,
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> int:
-        """Delete up to 10,000 checkpoints, all or none, and return their number. Otherwise as `delete_checkpoint`.
-
-        Example:
-            agent.delete_checkpoints(["draft-1", "draft-2"], missing_ok=True)
-        """
-        return self._portal.run(
-            self._inner.delete_checkpoints(
-                names,
-                missing_ok=missing_ok,
-                expected_seq=expected_seq,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def compact(self, *, before: int | None = None, timeout_s: float | None = None) -> CompactedLog:
-        """Remove the history before a seq now, so that the state at that seq is the oldest that can be read.
-
-        Removed are the mutations up to and including `before`, and the checkpoints before it that are not pinned. The
-        state and the seq at the end of the log do not change. If the retention policy of the namespace names an
-        archive, the history is written there first. A long history is removed in several commands.
-
-        Example:
-            kept = agent.get_checkpoint("turn-40")
-            done = agent.compact(before=kept.seq)
-            assert not done.held, "a branch, a turn or a lease needs older history"
-
-        Args:
-            before: a seq; None: the end of the log.
-            timeout_s: limits the removal of each 2,000 mutations.
-
-        Raises:
-            NotFound: the agent does not exist, or its log ends before that seq.
-            Unavailable: `ARCHIVE_FAILED`, the archive cannot be written; history that is not there stays.
-            Conflict: the agent was deleted and created again meanwhile.
-        """
-        return self._portal.run(self._inner.compact(before=before, timeout_s=timeout_s))
-
-    def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
-        """Return the agent's state; `{}` if the agent does not exist. `rehydrate` also returns what came with it."""
-        return self._portal.run(self._inner.get_state(consistency=consistency, timeout_s=timeout_s))
-
-    def update(
-        self,
-        members: ObjectLike,
-        *,
-        cause: str = "",
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended:
-        """Set members of the state, as `dict.update` does.
-
-        Example:
-            agent.update({"status": "done", "answer": 42})
-
-        Raises:
-            Conflict: the log does not end at `expected_seq`.
-            Invalid: the state is not an object, or `members` is empty or too large.
-        """
-        return self._portal.run(
-            self._inner.update(
-                members, cause=cause, expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s
-            )
-        )
-
-    def save(
-        self,
-        state: JSONLike | ModelInstance,
-        *,
-        merge: bool = False,
-        cause: str = "",
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended | None:
-        """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
-
-        Only the differences are sent and stored. The state saved last is kept in memory, so only the first call reads
-        it from the cluster. Saving an unchanged state appends nothing. If the program read the state with
-        `rehydrate_as`, fields that its model does not know stay; `ops.delete` removes them.
-
-        Example:
-            state["messages"].append({"role": "user", "content": text})
-            agent.save(state)
-
-        Args:
-            merge: save only what changed since this object last read or saved the state. Changes of other writers stay,
-                but for those of the same values.
-            cause: why the state changed, for the record.
-            expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
-                changes of other writers are overwritten.
-            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
-                so that a repetition after `Undecided` does not overwrite what others have written since.
-
-        Returns:
-            The result of the append; None if the state was unchanged.
-
-        Raises:
-            Conflict: the log ends elsewhere, or other writers kept appending meanwhile.
-            Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
-                `ops` or payloads for more.
-        """
-        return self._portal.run(
-            self._inner.save(
-                state,
-                merge=merge,
-                cause=cause,
-                expected_seq=expected_seq,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> SyncPause:
-        """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
-
-        Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
-        continues after 10 s.
-
-        Example:
-            with agent.pause():
-                agent.update({"limit": 100})
-
-        Args:
-            wait_s: how long to wait for running steps, and for the pause of another client.
-
-        Raises, when the block is entered:
-            Conflict: `LEASE_HELD`, they took longer, or a program holds the lease outside a run.
-            Invalid: this object runs the agent, or holds its lease.
-        """
-        return SyncPause(self._portal, self._inner.pause(wait_s=wait_s))
-
-    def edit(
-        self,
-        state: JSONLike,
-        *,
-        cause: str = "",
-        wait_s: float = DEFAULT_WAIT_S,
-        force: bool = False,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended | None:
-        """Save a person's changes of the state in a `pause`, or under the lease that this object has.
-
-        Only what changed since this object last read the state is saved. A run sees it at its next step.
-
-        Example:
-            state = agent.get_state()
-            state["limit"] = 100
-            agent.edit(state, cause="by ann")
-
-        Args:
-            wait_s: how long to wait for the pause.
-            force: write at once, whichever client holds the lease. That client may overwrite the changes.
-            idempotency_key: as for `save`.
-
-        Returns:
-            The result of the append; None if the state was unchanged.
-
-        Raises:
-            Conflict: the agent has not paused in time, or other clients kept writing.
-            Invalid: the state is not JSON, the difference is too large, or this object runs the agent in another task.
-        """
-        return self._portal.run(
-            self._inner.edit(
-                state, cause=cause, wait_s=wait_s, force=force, idempotency_key=idempotency_key, timeout_s=timeout_s
-            )
-        )
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the lease that writes of this object carry now; 0: none.
-
-        Raises:
-            StaleOwner: the lease was lost.
-        """
-        return self._inner.epoch
-
-    @property
-    def steps(self) -> SyncSteps:
-        """The agent's steps: begin, complete, fail, list and load them one by one. `step` does a whole step."""
-        return SyncSteps(self._portal, self._inner.steps)
-
-    def append(
-        self,
-        *operations: Operation,
-        cause: str = "",
-        trace_id: str = "",
-        schema_version: int = 0,
-        checkpoint: str | None = None,
-        metadata: ObjectLike | None = None,
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended:
-        """Append one mutation with these operations to the log. The first append creates the agent.
-
-        Example:
-            agent.append(ops.set("/next_batch", 2), ops.append("/done", 1), cause="tool:copy#17")
-            agent.append(ops.append("/done", 2), checkpoint="batch-2", metadata={"rows": 500})
-
-        Args:
-            operations: applied in order, all or none.
-            cause: the reason for the mutation, for the record.
-            checkpoint: create a checkpoint of this name after the mutation: both or none. While a cluster is being
-                upgraded from version 1, the checkpoint is created by a second request.
-            metadata: a JSON object, for the checkpoint.
-            expected_seq: refuse unless the log ends here (0: unless it is empty).
-            idempotency_key: at most 64 bytes; made by the client if None.
-
-        Raises:
-            AlreadyExists: a checkpoint has this name.
-            Conflict: the log ends elsewhere.
-            Invalid: an operation does not fit the state, or a limit is exceeded.
-        """
-        return self._portal.run(
-            self._inner.append(
-                *operations,
-                cause=cause,
-                trace_id=trace_id,
-                schema_version=schema_version,
-                checkpoint=checkpoint,
-                metadata=metadata,
-                expected_seq=expected_seq,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def append_many(
-        self,
-        mutations: Sequence[Mutation],
-        *,
-        checkpoint: str | None = None,
-        metadata: ObjectLike | None = None,
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended:
-        """Append several mutations next to each other in the log, all or none, with a checkpoint if that has a name.
-
-        If this program has a schema for the state, the mutations carry its version. A state of an older version is
-        migrated first, by a mutation of its own.
-
-        Raises:
-            AlreadyExists: a checkpoint has this name.
-            Conflict: the log does not end at `expected_seq`; `STATE_VERSION`, the state has a newer version than this
-                program supports.
-            Invalid: an operation does not fit the state, or a limit is exceeded; `SCHEMA_VIOLATION`.
-        """
-        return self._portal.run(
-            self._inner.append_many(
-                mutations,
-                checkpoint=checkpoint,
-                metadata=metadata,
-                expected_seq=expected_seq,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def migrate(self, *, timeout_s: float | None = None) -> Brought | None:
-        """Migrate the stored state to the schema version of this program, as its next write would do.
-
-        Returns:
-            The result of the migration; None if the agent does not exist, or the program has no schema for its state.
-
-        Raises:
-            Conflict: other writers kept appending.
-            NotFound: `SCHEMA_NOT_FOUND`, that version is not registered.
-            Invalid: an upcaster is missing; `SCHEMA_VIOLATION`, the migrated state is not valid.
-        """
-        return self._portal.run(self._inner.migrate(timeout_s=timeout_s))
-
-    def record(
-        self,
-        kind: str,
-        payload: JSONLike = None,
-        *,
-        cause: str = "",
-        trace_id: str = "",
-        schema_version: int = 0,
-        expected_seq: int | None = None,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Appended:
-        """Append a custom event, for example `record("tool_result", {...})`. It does not change the state.
-
-        Raises:
-            Conflict: the log does not end at `expected_seq`.
-            Invalid: the kind is empty or `state`, or the payload is not JSON.
-        """
-        return self._portal.run(
-            self._inner.record(
-                kind,
-                payload,
-                cause=cause,
-                trace_id=trace_id,
-                schema_version=schema_version,
-                expected_seq=expected_seq,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def stream(self, *, window: int = DEFAULT_WINDOW, timeout_s: float | None = None) -> SyncAppendStream:
-        """Open a pipeline of appends, for high throughput: `with agent.stream() as stream: ...`.
-
-        Args:
-            window: maximum number of unanswered appends.
-            timeout_s: the stream fails when no answer arrives for this long.
-        """
-        return SyncAppendStream(self._portal, self._inner.stream(window=window, timeout_s=timeout_s))
-
-    def checkpoint(
-        self,
-        name: str,
-        *,
-        step: int = 0,
-        metadata: ObjectLike | None = None,
-        pending_calls: Sequence[JSONLike] = (),
-        expected_seq: int | None = None,
-        exist_ok: bool = False,
-        idempotency_key: str | None = None,
-        timeout_s: float | None = None,
-    ) -> Checkpoint:
-        """Create a named checkpoint at the end of the log. The state is not copied.
-
-        Args:
-            step: a counter of the caller's own.
-            metadata: a JSON object.
-            pending_calls: calls that have started and not returned yet.
-            exist_ok: if a checkpoint of this name exists, return it, wherever it is.
-
-        Raises:
-            AlreadyExists: a checkpoint at another point has this name.
-            NotFound: the agent does not exist.
-            Conflict: the log does not end at `expected_seq`.
-        """
-        return self._portal.run(
-            self._inner.checkpoint(
-                name,
-                step=step,
-                metadata=metadata,
-                pending_calls=pending_calls,
-                expected_seq=expected_seq,
-                exist_ok=exist_ok,
-                idempotency_key=idempotency_key,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def step(
-        self,
-        name: str,
-        effect: Effect,
-        *args: object,
-        on_ambiguous: OnAmbiguous = "raise",
-        on_failed: OnFailed = "raise",
-        change: StepOperations | None = None,
-        schema_version: int = 0,
-        expected_seq: int | None = None,
-        cause: str = "",
-        timeout_s: float | None = None,
-    ) -> JSON:
-        """Run a side effect once. Its start is logged before it runs, and its result afterwards.
-
-        When a restarted program calls its steps again, a completed step returns its recorded result without running.
-        The outcome of a step that was started and has no result is unknown; `on_ambiguous` says what to do then. An
-        exception of the effect is recorded and raised. Steps may run concurrently.
-
-        Example:
-            rows = agent.step("copy-2", copy_batch, 2)
-
-        Args:
-            name: unique among the agent's steps.
-            effect: called with `args`; may be a coroutine function. If it has a parameter `effect_key`, it gets a key
-                that is the same for all attempts: pass it to the service that is called. The result is JSON of at most
-                64 MiB, and is returned as it is read back from the log; above 256 KiB it is stored as a payload.
-            on_ambiguous: for a step whose outcome is unknown: `"raise"`; `"retry"` (if the effect may happen twice);
-                `"fail"` (record it as failed, and raise); or a function that gets the `Step`, checks, and returns
-                `Happened(result)`, or None if the effect did not happen, which runs it again.
-            on_failed: for a step that failed before: `"raise"` or `"retry"`.
-            change: operations on the state, or a function that returns them for the result. They are applied in the
-                entry that completes the step, so once. If they are refused, the result is stored all the same, and the
-                refusal is raised; the next call tries the change again, as that call gives it, without the effect.
-            schema_version, expected_seq: conditions of the change, as for `append` before this call.
-            timeout_s: time limit of each call to the nodes; the effect itself has none.
-
-        A second call of a step that runs in the same client waits for the first. While a plain function runs, the
-        event loop is blocked; the agent's lease is renewed meanwhile. It is also renewed, with a warning, if a
-        coroutine function blocks the loop.
-
-        Raises:
-            Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
-            Invalid: the effect happened, but its result is not JSON or too large; see `ResultNotStored` in the guide.
-            Refused: the change was refused. The step is completed.
-            StaleOwner: another client holds the lease.
-        """
-        return self._portal.run_with_callbacks(
-            lambda here: self._inner.step(
-                name,
-                here(effect),
-                *args,
-                on_ambiguous=here(on_ambiguous),
-                on_failed=on_failed,
-                change=here(change),
-                schema_version=schema_version,
-                expected_seq=expected_seq,
-                cause=cause,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def turn(
-        self, *, note: JSONLike = None, on_open: OnOpen = "raise", cause: str = "", timeout_s: float | None = None
-    ) -> SyncTurn:
-        """Group the writes of one round of work: `with agent.turn(): ...`. An agent has one open turn at most.
-
-        Leaving the block ends the turn; an exception, or the death of the program, leaves it open.
-        `rehydrate(at_turn=True)` returns the state at the end of the last completed turn, and the later mutations
-        beside it.
-
-        Args:
-            note: a JSON value for the record.
-            on_open: if an earlier turn is still open: `"raise"`, `"resume"` (continue it) or `"abandon"` (leave it
-                incomplete and begin another).
-
-        Raises, when the block is entered:
-            Conflict: `TURN_CONFLICT`, another turn is open; the metadata have the seq of its first mutation.
-            StaleOwner: another client holds the lease.
-        """
-        return SyncTurn(self._portal, self._inner.turn(note=note, on_open=on_open, cause=cause, timeout_s=timeout_s))
-
-    def lease(
-        self, *, ttl_s: float = DEFAULT_TTL_S, wait_s: float = DEFAULT_WAIT_S, holder: str | None = None
-    ) -> SyncLease:
-        """Acquire the exclusive right to write this agent's log: `with agent.lease(ttl_s=10) as lease: ...`.
-
-        Entering the block acquires the lease, which is renewed in the background and released at the end. Within the
-        block all writes of this object, streams included, carry the lease's epoch; writes of others are refused as
-        `StaleOwner`. The agent need not exist yet. Reads need no lease.
-
-        A task that is cancelled, even while it enters or leaves the block, does not keep the lease.
-
-        Args:
-            ttl_s: how long the lease lasts without a renewal, 1 to 3600 s; choose more than the longest pause of the
-                program.
-            wait_s: how long to wait while another client holds the lease; 0: not at all.
-            holder: a name that no other holder uses at the same time; made by the client if None.
-
-        Raises, when the block is entered:
-            Conflict: `LEASE_HELD`, another client held it all the time; the metadata have its holder name.
-            QuotaExceeded: too many leases are held in the cluster.
-            Unavailable: no majority answers.
-            Undecided: the lease may have been acquired; then it expires after `ttl_s`.
-        """
-        return SyncLease(self._portal, self._inner.lease(ttl_s=ttl_s, wait_s=wait_s, holder=holder))
-
-    def describe_lease(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> LeaseInfo:
-        """Return the agent's lease, with its holder; `epoch` is 0 if there never was one."""
-        return self._portal.run(self._inner.describe_lease(consistency=consistency, timeout_s=timeout_s))
-
-    def pin(self, checkpoint: str, *, timeout_s: float | None = None) -> Revision:
-        """Keep a checkpoint and its state permanently, even when retention removes the mutations around it.
-
-        Raises:
-            NotFound: there is no checkpoint of that name.
-            Compacted: retention has already removed its state.
-        """
-        return self._portal.run(self._inner.pin(checkpoint, timeout_s=timeout_s))
-
-    def unpin(self, checkpoint: str, *, timeout_s: float | None = None) -> Revision:
-        """Unpin a checkpoint, so that retention may remove it.
-
-        Raises:
-            NotFound: there is no checkpoint of that name.
-        """
-        return self._portal.run(self._inner.unpin(checkpoint, timeout_s=timeout_s))
-
-    def release_lease(self, epoch: int, *, timeout_s: float | None = None) -> LeaseInfo:
-        """End a lease by its epoch, whoever holds it. Meant for operators, when the holder is known to be dead.
-
-        Raises:
-            StaleOwner: the lease of this epoch has expired, or a newer one is held.
-        """
-        return self._portal.run(self._inner.release_lease(epoch, timeout_s=timeout_s))
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -1626,6 +783,29 @@ class SyncAgent:
     def observed(self) -> Observed:
         """The other logs and contexts that this client has read. Later mutations carry those not yet recorded."""
         return self._inner.observed
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the lease that writes of this object carry now; 0: none.
+
+        Raises:
+            StaleOwner: the lease was lost.
+        """
+        return self._inner.epoch
+
+    @property
+    def steps(self) -> SyncSteps:
+        """The agent's steps: begin, complete, fail, list and load them one by one. `step` does a whole step."""
+        return SyncSteps(self._portal, self._inner.steps)
+
+    @property
+    def history(self) -> SyncHistory:
+        """The agent's history: differences, reverts, undo and redo."""
+        return SyncHistory(self._portal, self._inner.history)
+
+    def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
+        """Return the agent's state; `{}` if the agent does not exist. `rehydrate` also returns what came with it."""
+        return self._portal.run(self._inner.get_state(consistency=consistency, timeout_s=timeout_s))
 
     def read(
         self,
@@ -1705,22 +885,6 @@ class SyncAgent:
             self._portal,
             self._inner.states(at, path=path, paths=paths, last=last, consistency=consistency, timeout_s=timeout_s),
         )
-
-    def upcast(self, snapshot: Snapshot) -> Snapshot:
-        """Return the snapshot with its state migrated to the program's schema version. A newer state is left as it is.
-
-        Raises:
-            Invalid: an upcaster is missing.
-        """
-        return self._inner.upcast(snapshot)
-
-    def check_versions(self, *snapshots: Snapshot, timeout_s: float | None = None) -> None:
-        """Check that states of this agent can be compared and merged, although some may have an older schema version.
-
-        Raises:
-            Conflict: `STATE_VERSION`, an older one needs an upcaster, which this program does not have.
-        """
-        self._portal.run(self._inner.check_versions(*snapshots, timeout_s=timeout_s))
 
     def state_digest(
         self,
@@ -1849,6 +1013,393 @@ class SyncAgent:
             self._inner.log(after_seq=after_seq, limit=limit, raw=raw, consistency=consistency, timeout_s=timeout_s),
         )
 
+    def timeline(
+        self,
+        *,
+        first_seq: int = 1,
+        last_seq: int | None = None,
+        samples: int = 200,
+        limit: int = 200,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Timeline:
+        """Summarize a range of the log of any length in one call: times, checkpoints, turns, steps, leases, forks.
+
+        Example:
+            for step in (agent.timeline()).open_steps:
+                print(step.name, "began at seq", step.begun_seq)
+
+        Args:
+            first_seq, last_seq: both are included; None: the end of the log. Cut to the retained mutations.
+            samples: maximum number of mutations whose time is returned, up to 1000.
+            limit: maximum length of each other list, up to 1000.
+
+        Raises:
+            NotFound: the agent or the branch does not exist.
+            Unavailable: `BEHIND`, the node has an older version.
+        """
+        return self._portal.run(
+            self._inner.timeline(
+                first_seq=first_seq,
+                last_seq=last_seq,
+                samples=samples,
+                limit=limit,
+                consistency=consistency,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def drift(self, state: JSONLike, *, at: Point = None, timeout_s: float | None = None) -> list[StateChange]:
+        """Return the differences between a state in memory and the stored one; see `History.drift`.
+
+        Example:
+            paths = [change.path for change in agent.drift(self.state, at=self.seq)]
+        """
+        return self._portal.run(self._inner.drift(state, at=at, timeout_s=timeout_s))
+
+    def append(
+        self,
+        *operations: Operation,
+        cause: str = "",
+        trace_id: str = "",
+        schema_version: int = 0,
+        checkpoint: str | None = None,
+        metadata: ObjectLike | None = None,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Append one mutation with these operations to the log. The first append creates the agent.
+
+        Example:
+            agent.append(ops.set("/next_batch", 2), ops.append("/done", 1), cause="tool:copy#17")
+            agent.append(ops.append("/done", 2), checkpoint="batch-2", metadata={"rows": 500})
+
+        Args:
+            operations: applied in order, all or none.
+            cause: the reason for the mutation, for the record.
+            checkpoint: create a checkpoint of this name after the mutation: both or none. While a cluster is being
+                upgraded from version 1, the checkpoint is created by a second request.
+            metadata: a JSON object, for the checkpoint.
+            expected_seq: refuse unless the log ends here (0: unless it is empty).
+            idempotency_key: at most 64 bytes; made by the client if None.
+
+        Raises:
+            AlreadyExists: a checkpoint has this name.
+            Conflict: the log ends elsewhere.
+            Invalid: an operation does not fit the state, or a limit is exceeded.
+        """
+        return self._portal.run(
+            self._inner.append(
+                *operations,
+                cause=cause,
+                trace_id=trace_id,
+                schema_version=schema_version,
+                checkpoint=checkpoint,
+                metadata=metadata,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def append_many(
+        self,
+        mutations: Sequence[Mutation],
+        *,
+        checkpoint: str | None = None,
+        metadata: ObjectLike | None = None,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Append several mutations next to each other in the log, all or none, with a checkpoint if that has a name.
+
+        If this program has a schema for the state, the mutations carry its version. A state of an older version is
+        migrated first, by a mutation of its own.
+
+        Raises:
+            AlreadyExists: a checkpoint has this name.
+            Conflict: the log does not end at `expected_seq`; `STATE_VERSION`, the state has a newer version than this
+                program supports.
+            Invalid: an operation does not fit the state, or a limit is exceeded; `SCHEMA_VIOLATION`.
+        """
+        return self._portal.run(
+            self._inner.append_many(
+                mutations,
+                checkpoint=checkpoint,
+                metadata=metadata,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def record(
+        self,
+        kind: str,
+        payload: JSONLike = None,
+        *,
+        cause: str = "",
+        trace_id: str = "",
+        schema_version: int = 0,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Append a custom event, for example `record("tool_result", {...})`. It does not change the state.
+
+        Raises:
+            Conflict: the log does not end at `expected_seq`.
+            Invalid: the kind is empty or `state`, or the payload is not JSON.
+        """
+        return self._portal.run(
+            self._inner.record(
+                kind,
+                payload,
+                cause=cause,
+                trace_id=trace_id,
+                schema_version=schema_version,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def update(
+        self,
+        members: ObjectLike,
+        *,
+        cause: str = "",
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended:
+        """Set members of the state, as `dict.update` does.
+
+        Example:
+            agent.update({"status": "done", "answer": 42})
+
+        Raises:
+            Conflict: the log does not end at `expected_seq`.
+            Invalid: the state is not an object, or `members` is empty or too large.
+        """
+        return self._portal.run(
+            self._inner.update(
+                members, cause=cause, expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
+
+    def save(
+        self,
+        state: JSONLike | ModelInstance,
+        *,
+        merge: bool = False,
+        cause: str = "",
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended | None:
+        """Set the agent's state to this value or Pydantic model by appending its differences from the stored state.
+
+        Only the differences are sent and stored. The state saved last is kept in memory, so only the first call reads
+        it from the cluster. Saving an unchanged state appends nothing. If the program read the state with
+        `rehydrate_as`, fields that its model does not know stay; `ops.delete` removes them.
+
+        Example:
+            state["messages"].append({"role": "user", "content": text})
+            agent.save(state)
+
+        Args:
+            merge: save only what changed since this object last read or saved the state. Changes of other writers stay,
+                but for those of the same values.
+            cause: why the state changed, for the record.
+            expected_seq: refuse unless the log ends here (0: unless it is empty). Without it and without `merge`,
+                changes of other writers are overwritten.
+            idempotency_key: if a save of this state with this key was applied, return its result and change nothing,
+                so that a repetition after `Undecided` does not overwrite what others have written since.
+
+        Returns:
+            The result of the append; None if the state was unchanged.
+
+        Raises:
+            Conflict: the log ends elsewhere, or other writers kept appending meanwhile.
+            Invalid: the state is not JSON, or too large; or the difference is larger than an append may be (2 MB): use
+                `ops` or payloads for more.
+        """
+        return self._portal.run(
+            self._inner.save(
+                state,
+                merge=merge,
+                cause=cause,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def edit(
+        self,
+        state: JSONLike,
+        *,
+        cause: str = "",
+        wait_s: float = DEFAULT_WAIT_S,
+        force: bool = False,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Appended | None:
+        """Save a person's changes of the state in a `pause`, or under the lease that this object has.
+
+        Only what changed since this object last read the state is saved. A run sees it at its next step.
+
+        Example:
+            state = agent.get_state()
+            state["limit"] = 100
+            agent.edit(state, cause="by ann")
+
+        Args:
+            wait_s: how long to wait for the pause.
+            force: write at once, whichever client holds the lease. That client may overwrite the changes.
+            idempotency_key: as for `save`.
+
+        Returns:
+            The result of the append; None if the state was unchanged.
+
+        Raises:
+            Conflict: the agent has not paused in time, or other clients kept writing.
+            Invalid: the state is not JSON, the difference is too large, or this object runs the agent in another task.
+        """
+        return self._portal.run(
+            self._inner.edit(
+                state, cause=cause, wait_s=wait_s, force=force, idempotency_key=idempotency_key, timeout_s=timeout_s
+            )
+        )
+
+    def stream(self, *, window: int = DEFAULT_WINDOW, timeout_s: float | None = None) -> SyncAppendStream:
+        """Open a pipeline of appends, for high throughput: `with agent.stream() as stream: ...`.
+
+        Args:
+            window: maximum number of unanswered appends.
+            timeout_s: the stream fails when no answer arrives for this long.
+        """
+        return SyncAppendStream(self._portal, self._inner.stream(window=window, timeout_s=timeout_s))
+
+    def turn(
+        self, *, note: JSONLike = None, on_open: OnOpen = "raise", cause: str = "", timeout_s: float | None = None
+    ) -> SyncTurn:
+        """Group the writes of one round of work: `with agent.turn(): ...`. An agent has one open turn at most.
+
+        Leaving the block ends the turn; an exception, or the death of the program, leaves it open.
+        `rehydrate(at_turn=True)` returns the state at the end of the last completed turn, and the later mutations
+        beside it.
+
+        Args:
+            note: a JSON value for the record.
+            on_open: if an earlier turn is still open: `"raise"`, `"resume"` (continue it) or `"abandon"` (leave it
+                incomplete and begin another).
+
+        Raises, when the block is entered:
+            Conflict: `TURN_CONFLICT`, another turn is open; the metadata have the seq of its first mutation.
+            StaleOwner: another client holds the lease.
+        """
+        return SyncTurn(self._portal, self._inner.turn(note=note, on_open=on_open, cause=cause, timeout_s=timeout_s))
+
+    def outbox(
+        self,
+        path: str | Path,
+        *,
+        patience_s: float = DEFAULT_PATIENCE_S,
+        auto_offline: bool = True,
+        write_back: bool = False,
+        assume_new: bool = False,
+    ) -> SyncOutbox:
+        """Let the agent work offline: `with agent.outbox("migrator.outbox") as box: ...`.
+
+        The agent must be the only writer of its log, or hold its lease. Concurrent writes are found when it is online
+        again, and `Outbox.reconcile` then decides what happens to the offline ones.
+
+        Args:
+            path: the outbox file, which outlives the process. Use one for each log, in one process at a time.
+            patience_s: how long an append waits for a majority before the agent goes offline.
+            auto_offline: go offline when no majority can be reached; otherwise such an append fails.
+            write_back: appends return once they are on the local disk and are sent in the background; `Outbox.flush`
+                waits for them.
+            assume_new: if the file is new and no majority answers, start with the state `{}` instead of failing.
+        """
+        return SyncOutbox(
+            self._portal,
+            self._inner.outbox(
+                path, patience_s=patience_s, auto_offline=auto_offline, write_back=write_back, assume_new=assume_new
+            ),
+        )
+
+    def upcast(self, snapshot: Snapshot) -> Snapshot:
+        """Return the snapshot with its state migrated to the program's schema version. A newer state is left as it is.
+
+        Raises:
+            Invalid: an upcaster is missing.
+        """
+        return self._inner.upcast(snapshot)
+
+    def check_versions(self, *snapshots: Snapshot, timeout_s: float | None = None) -> None:
+        """Check that states of this agent can be compared and merged, although some may have an older schema version.
+
+        Raises:
+            Conflict: `STATE_VERSION`, an older one needs an upcaster, which this program does not have.
+        """
+        self._portal.run(self._inner.check_versions(*snapshots, timeout_s=timeout_s))
+
+    def migrate(self, *, timeout_s: float | None = None) -> Brought | None:
+        """Migrate the stored state to the schema version of this program, as its next write would do.
+
+        Returns:
+            The result of the migration; None if the agent does not exist, or the program has no schema for its state.
+
+        Raises:
+            Conflict: other writers kept appending.
+            NotFound: `SCHEMA_NOT_FOUND`, that version is not registered.
+            Invalid: an upcaster is missing; `SCHEMA_VIOLATION`, the migrated state is not valid.
+        """
+        return self._portal.run(self._inner.migrate(timeout_s=timeout_s))
+
+    def checkpoint(
+        self,
+        name: str,
+        *,
+        step: int = 0,
+        metadata: ObjectLike | None = None,
+        pending_calls: Sequence[JSONLike] = (),
+        expected_seq: int | None = None,
+        exist_ok: bool = False,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Checkpoint:
+        """Create a named checkpoint at the end of the log. The state is not copied.
+
+        Args:
+            step: a counter of the caller's own.
+            metadata: a JSON object.
+            pending_calls: calls that have started and not returned yet.
+            exist_ok: if a checkpoint of this name exists, return it, wherever it is.
+
+        Raises:
+            AlreadyExists: a checkpoint at another point has this name.
+            NotFound: the agent does not exist.
+            Conflict: the log does not end at `expected_seq`.
+        """
+        return self._portal.run(
+            self._inner.checkpoint(
+                name,
+                step=step,
+                metadata=metadata,
+                pending_calls=pending_calls,
+                expected_seq=expected_seq,
+                exist_ok=exist_ok,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
     def checkpoints(
         self,
         *,
@@ -1899,6 +1450,478 @@ class SyncAgent:
             NotFound: the agent or the checkpoint does not exist.
         """
         return self._portal.run(self._inner.get_checkpoint(name, consistency=consistency, timeout_s=timeout_s))
+
+    def pin(self, checkpoint: str, *, timeout_s: float | None = None) -> Revision:
+        """Keep a checkpoint and its state permanently, even when retention removes the mutations around it.
+
+        Raises:
+            NotFound: there is no checkpoint of that name.
+            Compacted: retention has already removed its state.
+        """
+        return self._portal.run(self._inner.pin(checkpoint, timeout_s=timeout_s))
+
+    def unpin(self, checkpoint: str, *, timeout_s: float | None = None) -> Revision:
+        """Unpin a checkpoint, so that retention may remove it.
+
+        Raises:
+            NotFound: there is no checkpoint of that name.
+        """
+        return self._portal.run(self._inner.unpin(checkpoint, timeout_s=timeout_s))
+
+    def delete_checkpoint(
+        self,
+        name: str,
+        *,
+        missing_ok: bool = False,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Revision:
+        """Delete a checkpoint with its metadata, also if it is pinned. The name can be used again.
+
+        Branches that share the checkpoint lose it too. The state there can still be read by its seq, until `compact`
+        or retention removes it.
+
+        Example:
+            agent.delete_checkpoint("draft-1")
+
+        Raises:
+            NotFound: the agent does not exist; or the checkpoint does not, and `missing_ok` is False.
+            Invalid: this branch only shares the checkpoint; delete it on the branch that the error names.
+            Conflict: the log does not end at `expected_seq`.
+            StaleOwner: another client holds the lease.
+        """
+        return self._portal.run(
+            self._inner.delete_checkpoint(
+                name,
+                missing_ok=missing_ok,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def delete_checkpoints(
+        self,
+        names: Iterable[str],
+        *,
+        missing_ok: bool = False,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> int:
+        """Delete up to 10,000 checkpoints, all or none, and return their number. Otherwise as `delete_checkpoint`.
+
+        Example:
+            agent.delete_checkpoints(["draft-1", "draft-2"], missing_ok=True)
+        """
+        return self._portal.run(
+            self._inner.delete_checkpoints(
+                names,
+                missing_ok=missing_ok,
+                expected_seq=expected_seq,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def run(
+        self,
+        function: Callable[..., ResultT],
+        *args: object,
+        resume: bool = True,
+        ttl_s: float = DEFAULT_TTL_S,
+        **kwargs: object,
+    ) -> ResultT:
+        """Run a function whose steps (`tallystick.step`) happen once, also if the program is killed and started again.
+
+        The function is called with this agent and the arguments. The run continues the last one of the same function
+        with the same arguments, unless that has ended. The function then runs again from the top, and its steps,
+        questions and child runs return or raise what they did before. A failed run is continued by the next call, which
+        tries the failed step again; `raise tallystick.GiveUp(error)` ends it for good.
+
+        Example:
+            def support(agent, tickets):
+                for ticket in tickets:
+                    send(ticket["id"], draft(ticket["text"]))
+
+            client.agent("support").run(support, tickets)
+
+        The run holds the agent's lease; it waits without a time limit while another process has it. In a program of
+        `supervise`, or in a block of `lease`, it uses that one.
+
+        Args:
+            args, kwargs: JSON, or what Pydantic converts to it.
+            resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
+            ttl_s: duration of the lease.
+
+        Returns:
+            What the function returns. It is stored only by another run that has called this one.
+
+        Raises:
+            StaleOwner: another client has taken over the agent.
+            Invalid: the function has no name, an argument is not JSON, or the function is not of the client's kind: the
+                asyncio client runs coroutine functions, the blocking one plain functions.
+        """
+        return run_sync(self, self._portal, self._inner, function, *args, resume=resume, ttl_s=ttl_s, **kwargs)
+
+    def step(
+        self,
+        name: str,
+        effect: Effect,
+        *args: object,
+        on_ambiguous: OnAmbiguous = "raise",
+        on_failed: OnFailed = "raise",
+        change: StepOperations | None = None,
+        schema_version: int = 0,
+        expected_seq: int | None = None,
+        cause: str = "",
+        timeout_s: float | None = None,
+    ) -> JSON:
+        """Run a side effect once. Its start is logged before it runs, and its result afterwards.
+
+        When a restarted program calls its steps again, a completed step returns its recorded result without running.
+        The outcome of a step that was started and has no result is unknown; `on_ambiguous` says what to do then. An
+        exception of the effect is recorded and raised. Steps may run concurrently.
+
+        Example:
+            rows = agent.step("copy-2", copy_batch, 2)
+
+        Args:
+            name: unique among the agent's steps.
+            effect: called with `args`; may be a coroutine function. If it has a parameter `effect_key`, it gets a key
+                that is the same for all attempts: pass it to the service that is called. The result is JSON of at most
+                64 MiB, and is returned as it is read back from the log; above 256 KiB it is stored as a payload.
+            on_ambiguous: for a step whose outcome is unknown: `"raise"`; `"retry"` (if the effect may happen twice);
+                `"fail"` (record it as failed, and raise); or a function that gets the `Step`, checks, and returns
+                `Happened(result)`, or None if the effect did not happen, which runs it again.
+            on_failed: for a step that failed before: `"raise"` or `"retry"`.
+            change: operations on the state, or a function that returns them for the result. They are applied in the
+                entry that completes the step, so once. If they are refused, the result is stored all the same, and the
+                refusal is raised; the next call tries the change again, as that call gives it, without the effect.
+            schema_version, expected_seq: conditions of the change, as for `append` before this call.
+            timeout_s: time limit of each call to the nodes; the effect itself has none.
+
+        A second call of a step that runs in the same client waits for the first. While a plain function runs, the
+        event loop is blocked; the agent's lease is renewed meanwhile. It is also renewed, with a warning, if a
+        coroutine function blocks the loop.
+
+        Raises:
+            Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the arguments say `"raise"`.
+            Invalid: the effect happened, but its result is not JSON or too large; see `ResultNotStored` in the guide.
+            Refused: the change was refused. The step is completed.
+            StaleOwner: another client holds the lease.
+        """
+        return self._portal.run_with_callbacks(
+            lambda here: self._inner.step(
+                name,
+                here(effect),
+                *args,
+                on_ambiguous=here(on_ambiguous),
+                on_failed=on_failed,
+                change=here(change),
+                schema_version=schema_version,
+                expected_seq=expected_seq,
+                cause=cause,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def ask(
+        self,
+        question: JSONLike,
+        *,
+        id: str | None = None,
+        response_schema: Mapping[str, JSONLike] | type | None = None,
+        timeout_s: float | None = None,
+    ) -> JSON:
+        """Ask a person, and wait for the answer, also across restarts of the program.
+
+        Any client answers: `Client.answer`, or `tallystick answer ID yes`; the log has that command. In a run, the
+        answer counts for this question in this run. A changed question is another one.
+
+        Example:
+            if agent.ask(f"Send this? {answer}"):
+                send(ticket["id"], answer)
+
+        Args:
+            question: a text, or other JSON.
+            id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
+                The question then ends with `Client.withdraw`, or with its agent.
+            response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
+            timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
+                timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.
+
+        Returns:
+            The answer: `True` or `False`, or JSON that fits the schema.
+
+        Raises:
+            TimeoutError: there is no answer in time.
+            NotFound: the question was withdrawn.
+            AlreadyExists: the agent asks another question with this id.
+        """
+        return self._portal.run(self._inner.ask(question, id=id, response_schema=response_schema, timeout_s=timeout_s))
+
+    def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
+        """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
+
+        The threads of an ordinary pool are outside the run, so their calls are not steps.
+
+        Example:
+            with agent.executor(8) as pool:
+                summaries = list(pool.map(summarize, pages))
+
+        Args:
+            max_workers: the number of threads, as for `ThreadPoolExecutor`.
+        """
+        return self._inner.executor(max_workers)
+
+    def use_run(self) -> None:
+        """Make this thread part of the agent's run, for threads that `executor` has not started.
+
+        Its calls then belong to the run itself, even if a step has started the thread.
+
+        Raises:
+            RuntimeError: the agent has no run.
+        """
+        self._inner.use_run()
+
+    def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> SyncPause:
+        """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
+
+        Within the block, this object can write, and no run of the agent begins a step. If this program dies, the run
+        continues after 10 s.
+
+        Example:
+            with agent.pause():
+                agent.update({"limit": 100})
+
+        Args:
+            wait_s: how long to wait for running steps, and for the pause of another client.
+
+        Raises, when the block is entered:
+            Conflict: `LEASE_HELD`, they took longer, or a program holds the lease outside a run.
+            Invalid: this object runs the agent, or holds its lease.
+        """
+        return SyncPause(self._portal, self._inner.pause(wait_s=wait_s))
+
+    def lease(
+        self, *, ttl_s: float = DEFAULT_TTL_S, wait_s: float = DEFAULT_WAIT_S, holder: str | None = None
+    ) -> SyncLease:
+        """Acquire the exclusive right to write this agent's log: `with agent.lease(ttl_s=10) as lease: ...`.
+
+        Entering the block acquires the lease, which is renewed in the background and released at the end. Within the
+        block all writes of this object, streams included, carry the lease's epoch; writes of others are refused as
+        `StaleOwner`. The agent need not exist yet. Reads need no lease.
+
+        A task that is cancelled, even while it enters or leaves the block, does not keep the lease.
+
+        Args:
+            ttl_s: how long the lease lasts without a renewal, 1 to 3600 s; choose more than the longest pause of the
+                program.
+            wait_s: how long to wait while another client holds the lease; 0: not at all.
+            holder: a name that no other holder uses at the same time; made by the client if None.
+
+        Raises, when the block is entered:
+            Conflict: `LEASE_HELD`, another client held it all the time; the metadata have its holder name.
+            QuotaExceeded: too many leases are held in the cluster.
+            Unavailable: no majority answers.
+            Undecided: the lease may have been acquired; then it expires after `ttl_s`.
+        """
+        return SyncLease(self._portal, self._inner.lease(ttl_s=ttl_s, wait_s=wait_s, holder=holder))
+
+    def describe_lease(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> LeaseInfo:
+        """Return the agent's lease, with its holder; `epoch` is 0 if there never was one."""
+        return self._portal.run(self._inner.describe_lease(consistency=consistency, timeout_s=timeout_s))
+
+    def release_lease(self, epoch: int, *, timeout_s: float | None = None) -> LeaseInfo:
+        """End a lease by its epoch, whoever holds it. Meant for operators, when the holder is known to be dead.
+
+        Raises:
+            StaleOwner: the lease of this epoch has expired, or a newer one is held.
+        """
+        return self._portal.run(self._inner.release_lease(epoch, timeout_s=timeout_s))
+
+    def fork(
+        self,
+        branch: str,
+        *,
+        at: Point = None,
+        at_turn: bool = False,
+        exist_ok: bool = False,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncAgent:
+        """Create a branch of this one, which shares the log up to a point. No data is copied.
+
+        Later appends to one branch do not affect the other. The new branch also has the checkpoints and steps of the
+        shared part.
+
+        Example:
+            trial = agent.fork("try-b", at="batch-1")
+            trial.append(ops.set("/plan", "b"))
+
+        Args:
+            branch: name of the new branch, unique among the agent's branches.
+            at: a seq, the name of a checkpoint, or a time; None: the end of the log.
+            at_turn: branch at the end of the last completed turn instead.
+            exist_ok: if a branch of this name exists, return the agent on it, wherever it began.
+
+        Returns:
+            The agent on the new branch, as `client.agent(name, branch=branch)` returns it.
+
+        Raises:
+            AlreadyExists: the agent has a branch of that name.
+            NotFound: the agent, this branch, or the point does not exist.
+            QuotaExceeded: the agent has too many branches, or they are nested too deeply.
+        """
+        return SyncAgent(
+            self._portal,
+            self._portal.run(
+                self._inner.fork(
+                    branch,
+                    at=at,
+                    at_turn=at_turn,
+                    exist_ok=exist_ok,
+                    idempotency_key=idempotency_key,
+                    timeout_s=timeout_s,
+                )
+            ),
+        )
+
+    def copy_to(
+        self,
+        name: str,
+        *,
+        expected_seq: int | None = None,
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> SyncAgent:
+        """Copy this branch to a new agent of the namespace, atomically. The two are independent afterwards.
+
+        The copy has the state and the retained history with the same seqs, and the checkpoints, pins and turns. Its
+        steps have their status and results, but effect keys of their own. Other branches, the lease and open questions
+        are not copied.
+
+        Example:
+            twin = agent.copy_to("support-2")
+
+        Returns:
+            The new agent, as `client.agent(name)` returns it.
+
+        Raises:
+            AlreadyExists: an agent of that name exists.
+            NotFound: this agent or branch does not exist.
+            Conflict: the log does not end at `expected_seq`; or `SCHEMA_CONFLICT`, the new name has another schema.
+            QuotaExceeded: the history has more than 30,000 records or 64 MiB: `compact` it first.
+            StaleOwner: a lease is held on the new name.
+        """
+        return SyncAgent(
+            self._portal,
+            self._portal.run(
+                self._inner.copy_to(
+                    name, expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s
+                )
+            ),
+        )
+
+    def on_branch(self, branch: str) -> SyncAgent:
+        """Return the agent on another branch, which need not exist. Nothing is sent."""
+        return SyncAgent(self._portal, self._inner.on_branch(branch))
+
+    def branches(
+        self, *, consistency: Consistency | None = None, timeout_s: float | None = None
+    ) -> SyncIterator[BranchInfo]:
+        """Yield the agent's branches ordered by name, `main` included. `timeout_s` limits the fetch of each page.
+
+        Raises:
+            NotFound: the agent does not exist.
+        """
+        return SyncIterator(self._portal, self._inner.branches(consistency=consistency, timeout_s=timeout_s))
+
+    def compact(
+        self, *, before: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> CompactedLog:
+        """Remove the history before a seq now, so that the state at that seq is the oldest that can be read.
+
+        Removed are the mutations up to and including `before`, and the checkpoints before it that are not pinned. The
+        state and the seq at the end of the log do not change. If the retention policy of the namespace names an
+        archive, the history is written there first. A long history is removed in several commands.
+
+        Example:
+            kept = agent.get_checkpoint("turn-40")
+            done = agent.compact(before=kept.seq)
+            assert not done.held, "a branch, a turn or a lease needs older history"
+
+        Args:
+            before: a seq; None: the end of the log.
+            idempotency_key: only the key that `Undecided` of an earlier call has named. The call then ends at the same
+                mutation as that one, whatever was appended since.
+            timeout_s: limits the removal of each 2,000 mutations.
+
+        Raises:
+            NotFound: the agent does not exist, or its log ends before that seq.
+            Unavailable: `ARCHIVE_FAILED`, the archive cannot be written; history that is not there stays.
+            Conflict: the agent was deleted and created again meanwhile.
+            Invalid: the key does not come from `Undecided` of this call.
+        """
+        return self._portal.run(
+            self._inner.compact(before=before, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
+
+    def delete_branch(
+        self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Revision:
+        """Delete this branch. The part of the log that it shares with other branches stays.
+
+        Raises:
+            NotFound: the agent or the branch does not exist.
+            Conflict: `BRANCH_IN_USE`, another branch was forked from this one; or the log does not end at
+                `expected_seq`.
+            Invalid: the branch is `main`, which only `delete` removes.
+        """
+        return self._portal.run(
+            self._inner.delete_branch(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
+
+    def delete(
+        self, *, expected_seq: int | None = None, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Revision:
+        """Delete the agent with its log, state, checkpoints and all branches.
+
+        Raises:
+            NotFound: the agent does not exist.
+            Conflict: the log does not end at `expected_seq`.
+            Invalid: this object is on a branch; use `delete_branch` to delete only the branch.
+        """
+        return self._portal.run(
+            self._inner.delete(expected_seq=expected_seq, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
+
+    def erase(
+        self, *, wait_s: float = 300.0, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Erasure:
+        """Delete the agent with its branches, questions and payloads, and remove its data from the files of all nodes.
+
+        It also works for an agent that was deleted or erased before. Each node rewrites its database for it. Backups,
+        archives, copies of the agent and shared contexts are not changed.
+
+        Example:
+            done = client.agent("customer-812").erase()
+            assert done.is_complete, (done.unfinished, done.leftovers)
+
+        Args:
+            wait_s: maximum time to wait for the nodes. They finish by themselves afterwards.
+            idempotency_key: a repetition with the same key does not erase an agent that was created in between.
+            timeout_s: limits the deletion, and the removal of each 1,000 payloads or chunks.
+
+        Raises:
+            NotFound: there never was such an agent.
+            StaleOwner: another client holds the lease.
+            Invalid: this object is on a branch.
+            Unavailable: `BEHIND`, not all nodes are upgraded to this version.
+        """
+        return self._portal.run(self._inner.erase(wait_s=wait_s, idempotency_key=idempotency_key, timeout_s=timeout_s))
 
 
 class SyncHistory:
@@ -2515,8 +2538,9 @@ class SyncPayloads:
 class SyncMembers:
     """The members of a cluster. Created by `Client.members`.
 
-    Members change one at a time: a second change is retried until the first is committed. After `Undecided`, check
-    `list()`: the change may have been applied, or may still be.
+    Members change one at a time: a second change is retried until the first is committed. After `Undecided`, the
+    change may have been applied, or may still be. Repeat the call: it has no second effect, unless the same member was
+    changed in between.
     """
 
     def __init__(self, portal: Portal, inner: Members) -> None:
@@ -2550,7 +2574,7 @@ class SyncMembers:
             AlreadyExists: a member has this id.
             Invalid: the id or an endpoint is not well-formed, or there are too many members.
             Unavailable: nothing happened.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. A repetition raises `AlreadyExists` if it has.
         """
         return self._portal.run(
             self._inner.add(node_id, client_endpoint=client_endpoint, peer_endpoint=peer_endpoint, timeout_s=timeout_s)
@@ -2561,8 +2585,9 @@ class SyncMembers:
 
         Raises:
             NotFound: no member has this id.
+            AlreadyExists: the member is a voter.
             Unavailable: nothing happened; with `LEARNER_BEHIND`, the learner has not caught up.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. A repetition raises `AlreadyExists` if it has.
         """
         return self._portal.run(self._inner.promote(node_id, timeout_s=timeout_s))
 
@@ -2573,7 +2598,7 @@ class SyncMembers:
             NotFound: no member has this id.
             Invalid: no voter would be left.
             Unavailable: nothing happened.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. A repetition raises `NotFound` if it has.
         """
         return self._portal.run(self._inner.remove(node_id, timeout_s=timeout_s))
 
@@ -2587,7 +2612,7 @@ class SyncMembers:
             NotFound: no member has this id.
             Invalid: no other voter would be left, or the leader runs a version without this call.
             Unavailable: nothing happened.
-            Undecided: it may have happened: check `list()`.
+            Undecided: it may have happened. Repeat the call before the member is promoted.
         """
         return self._portal.run(self._inner.replace(node_id, timeout_s=timeout_s))
 
@@ -2600,7 +2625,7 @@ class SyncMembers:
             NotFound: no member has this id.
             Invalid: the member is not a voter.
             Unavailable: no other node became leader in time.
-            Undecided: it is unknown whether the leader changed: check `list()`.
+            Undecided: it is unknown whether the leader changed. A repetition without `to` may change it again.
         """
         return self._portal.run(self._inner.transfer_leadership(to, timeout_s=timeout_s))
 
@@ -3108,13 +3133,22 @@ class SyncTeam:
         """Yield the namespace's checkpoints, oldest first, without their agents. `timeout_s` limits each page."""
         return SyncIterator(self._portal, self._inner.checkpoints(consistency=consistency, timeout_s=timeout_s))
 
-    def delete_checkpoint(self, name: str, *, timeout_s: float | None = None) -> Revision:
+    def delete_checkpoint(
+        self, name: str, *, idempotency_key: str | None = None, timeout_s: float | None = None
+    ) -> Revision:
         """Delete a checkpoint, so that retention may remove its states. The agents do not change.
+
+        Args:
+            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns the first
+                result, and keeps a later checkpoint of the same name.
 
         Raises:
             NotFound: there is no such checkpoint.
+            Invalid: the key is not one that `Undecided` has named for this call.
         """
-        return self._portal.run(self._inner.delete_checkpoint(name, timeout_s=timeout_s))
+        return self._portal.run(
+            self._inner.delete_checkpoint(name, idempotency_key=idempotency_key, timeout_s=timeout_s)
+        )
 
     def states(
         self,
@@ -3240,6 +3274,7 @@ class SyncSchemas:
         *,
         version: int = 0,
         compatibility: AnyCompatibility = Compatibility.BACKWARD,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Schema:
         """Register the next version of a schema, for events of a kind or for states of agents.
@@ -3255,14 +3290,24 @@ class SyncSchemas:
             version: number of the new version; 0: the next one, or the newest if the schema is unchanged.
             compatibility: `"backward"` refuses a schema unless all values of the previous version are valid; `"none"`
                 does not, for changes with a migration.
+            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns the version
+                that the first call registered, also if others were registered since.
 
         Raises:
-            Invalid: `SCHEMA_INCOMPATIBLE`, the metadata have the path and the rule; or it is no JSON Schema.
+            Invalid: `SCHEMA_INCOMPATIBLE`, the metadata have the path and the rule; or it is no JSON Schema; or the
+                key is not one that `Undecided` has named for this call.
             Conflict: `SCHEMA_CONFLICT`, the next version has another number.
             QuotaExceeded: the namespace has too many schemas.
         """
         return self._portal.run(
-            self._inner.register(subject, schema, version=version, compatibility=compatibility, timeout_s=timeout_s)
+            self._inner.register(
+                subject,
+                schema,
+                version=version,
+                compatibility=compatibility,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
         )
 
     def check(
@@ -3707,19 +3752,35 @@ class SyncContext:
         )
 
     def save_version(
-        self, name: str, *, agent: str = "", checkpoint: str = "", branch: str = "", timeout_s: float | None = None
+        self,
+        name: str,
+        *,
+        agent: str = "",
+        checkpoint: str = "",
+        branch: str = "",
+        idempotency_key: str | None = None,
+        timeout_s: float | None = None,
     ) -> Version:
         """Save the current document, with all local edits, as a permanent named version.
 
         Args:
             agent: agent whose checkpoint the version belongs to, with `checkpoint`.
+            idempotency_key: if the version was saved with this key, the call returns it, even after further edits.
 
         Raises:
             AlreadyExists: another state has this name.
             Unavailable: local edits did not reach a majority in time.
+            Undecided: the version may have been saved: repeat the call with `metadata["idempotency_key"]`.
         """
         return self._portal.run(
-            self._inner.save_version(name, agent=agent, checkpoint=checkpoint, branch=branch, timeout_s=timeout_s)
+            self._inner.save_version(
+                name,
+                agent=agent,
+                checkpoint=checkpoint,
+                branch=branch,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
+            )
         )
 
     def restore(
@@ -3884,16 +3945,27 @@ class SyncStoredContext:
         checkpoint: str = "",
         branch: str = "",
         after: Cursor | None = None,
+        idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Version:
         """Save the answering node's current document as a permanent named version.
 
+        Args:
+            idempotency_key: if the version was saved with this key, the call returns it, even after further edits.
+
         Raises:
             AlreadyExists: another state has this name.
+            Undecided: the version may have been saved: repeat the call with `metadata["idempotency_key"]`.
         """
         return self._portal.run(
             self._inner.save_version(
-                name, agent=agent, checkpoint=checkpoint, branch=branch, after=after, timeout_s=timeout_s
+                name,
+                agent=agent,
+                checkpoint=checkpoint,
+                branch=branch,
+                after=after,
+                idempotency_key=idempotency_key,
+                timeout_s=timeout_s,
             )
         )
 
@@ -3906,11 +3978,12 @@ class SyncStoredContext:
 
         Args:
             idempotency_key: if one of the last 32 restores that changed the document had this key and this `at`, the
-                call changes nothing and returns True.
+                call changes nothing and returns True. Otherwise every node must answer, since any of them may be the
+                only one that has such a restore.
 
         Raises:
             NotFound: that state is not stored.
-            Unavailable: no majority answers; nothing was restored.
+            Unavailable: no majority answers, or with a key not every node; this call restored nothing.
             Undecided: the content may have been restored: repeat the call with `metadata["idempotency_key"]`.
         """
         return self._portal.run(
@@ -3933,17 +4006,21 @@ class SyncStoredContext:
         """
         return self._portal.run(self._inner.trim(timeout_s=timeout_s))
 
-    def compact(self, *, timeout_s: float | None = None) -> Compaction:
+    def compact(self, *, idempotency_key: str | None = None, timeout_s: float | None = None) -> Compaction:
         """Rebuild the document as a new generation (`epoch`), without its history, deleted keys and writer ids.
 
         Edits wait until it is done. An edit that was made before and arrives afterwards may be handed back to its
         author, so prefer `trim` unless a quota is reached or deleted keys must go.
 
+        Args:
+            idempotency_key: if one of the last 8 compactions had this key, the call returns its epoch and sizes.
+
         Raises:
             QuotaExceeded: the content is too large for the replicated log.
             Unavailable: the voters' documents are not identical yet, or there is no majority.
+            Undecided: the context may have been compacted: repeat the call with `metadata["idempotency_key"]`.
         """
-        return self._portal.run(self._inner.compact(timeout_s=timeout_s))
+        return self._portal.run(self._inner.compact(idempotency_key=idempotency_key, timeout_s=timeout_s))
 
     def late_edits(self, *, timeout_s: float | None = None) -> LateEdits:
         """Return the edits that nodes kept aside at a compaction, because they could not convert them.

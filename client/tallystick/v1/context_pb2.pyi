@@ -251,7 +251,10 @@ class DescribeContextResponse(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
+    TAKES_KEYS_FIELD_NUMBER: _builtins.int
     subscribers: _builtins.int
+    takes_keys: _builtins.bool
+    """every node honours `idempotency_key` and `may_repeat` in the requests below"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -270,10 +273,11 @@ class DescribeContextResponse(_message.Message):
         size: Global___ContextSize | None = ...,
         cursor: Global___Cursor | None = ...,
         subscribers: _builtins.int = ...,
+        takes_keys: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "header", b"header", "info", b"info", "size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "header", b"header", "info", b"info", "size", b"size", "subscribers", b"subscribers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "header", b"header", "info", b"info", "size", b"size", "subscribers", b"subscribers", "takes_keys", b"takes_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1380,10 +1384,13 @@ class RestoreContextRequest(_message.Message):
     WRITER_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    MAY_REPEAT_FIELD_NUMBER: _builtins.int
     writer: _builtins.int
     """an unused writer id of the actor"""
     actor: _builtins.str
     cause: _builtins.str
+    may_repeat: _builtins.bool
+    """another node may have made this restore: restore only if no member has it"""
     @_builtins.property
     def context(self) -> Global___ContextRef: ...
     @_builtins.property
@@ -1396,10 +1403,11 @@ class RestoreContextRequest(_message.Message):
         writer: _builtins.int = ...,
         actor: _builtins.str = ...,
         cause: _builtins.str = ...,
+        may_repeat: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at", b"at", "cause", b"cause", "context", b"context", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "at", b"at", "cause", b"cause", "context", b"context", "may_repeat", b"may_repeat", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1442,9 +1450,12 @@ class SaveVersionRequest(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     actor: _builtins.str
     checkpoint: _builtins.str
+    idempotency_key: _builtins.str
+    """if the version was saved with this key, it is returned"""
     @_builtins.property
     def context(self) -> Global___ContextRef: ...
     @_builtins.property
@@ -1464,10 +1475,11 @@ class SaveVersionRequest(_message.Message):
         agent: _common_pb2.AgentRef | None = ...,
         checkpoint: _builtins.str = ...,
         after: Global___Cursor | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "agent", b"agent", "context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agent", b"agent", "checkpoint", b"checkpoint", "context", b"context", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "agent", b"agent", "checkpoint", b"checkpoint", "context", b"context", "idempotency_key", b"idempotency_key", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1693,7 +1705,10 @@ class CompactContextRequest(_message.Message):
 
     CONTEXT_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     actor: _builtins.str
+    idempotency_key: _builtins.str
+    """if a recent compaction had this key, its result is returned"""
     @_builtins.property
     def context(self) -> Global___ContextRef: ...
     def __init__(
@@ -1701,10 +1716,11 @@ class CompactContextRequest(_message.Message):
         *,
         context: Global___ContextRef | None = ...,
         actor: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "context", b"context"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "context", b"context", "idempotency_key", b"idempotency_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,7 +13,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from tallystick._os import system as _system
 from tallystick._os import system as client_system
 from tallystick.testing import LocalCluster, SyncLocalCluster
 from tests.cluster.folder.test_folder import HOLD_LEASE

@@ -26,7 +26,7 @@ from tallystick.peer.v1 import peer_pb2 as tallystick_dot_peer_dot_v1_dot_peer__
 from tallystick.v1 import context_pb2 as tallystick_dot_v1_dot_context__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$tallystick/peer/v1/maintenance.proto\x12\x12tallystick.peer.v1\x1a\x1dtallystick/peer/v1/peer.proto\x1a\x1btallystick/v1/context.proto\"\x88\x01\n\x12MaintenanceRequest\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0e\n\x04trim\x18\x02 \x01(\x08H\x00\x12\x14\n\nlist_after\x18\x03 \x01(\x04H\x00\x12\x19\n\x0f\x64iscard_through\x18\x04 \x01(\x04H\x00\x42\x06\n\x04task\"i\n\x10MaintenanceReply\x12(\n\x07trimmed\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.NodeTrim\x12+\n\nlate_edits\x18\x02 \x03(\x0b\x32\x17.tallystick.v1.LateEdit2u\n\x19\x43ontextMaintenanceService\x12X\n\x08Maintain\x12&.tallystick.peer.v1.MaintenanceRequest\x1a$.tallystick.peer.v1.MaintenanceReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$tallystick/peer/v1/maintenance.proto\x12\x12tallystick.peer.v1\x1a\x1dtallystick/peer/v1/peer.proto\x1a\x1btallystick/v1/context.proto\"\x88\x01\n\x12MaintenanceRequest\x12)\n\x02id\x18\x01 \x01(\x0b\x32\x1d.tallystick.peer.v1.ContextId\x12\x0e\n\x04trim\x18\x02 \x01(\x08H\x00\x12\x14\n\nlist_after\x18\x03 \x01(\x04H\x00\x12\x19\n\x0f\x64iscard_through\x18\x04 \x01(\x04H\x00\x42\x06\n\x04task\"i\n\x10MaintenanceReply\x12(\n\x07trimmed\x18\x01 \x01(\x0b\x32\x17.tallystick.v1.NodeTrim\x12+\n\nlate_edits\x18\x02 \x03(\x0b\x32\x17.tallystick.v1.LateEdit\" \n\nVersionKey\x12\x12\n\nkey_digest\x18\x64 \x01(\x0c\x32u\n\x19\x43ontextMaintenanceService\x12X\n\x08Maintain\x12&.tallystick.peer.v1.MaintenanceRequest\x1a$.tallystick.peer.v1.MaintenanceReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,6 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MAINTENANCEREQUEST']._serialized_end=257
   _globals['_MAINTENANCEREPLY']._serialized_start=259
   _globals['_MAINTENANCEREPLY']._serialized_end=364
-  _globals['_CONTEXTMAINTENANCESERVICE']._serialized_start=366
-  _globals['_CONTEXTMAINTENANCESERVICE']._serialized_end=483
+  _globals['_VERSIONKEY']._serialized_start=366
+  _globals['_VERSIONKEY']._serialized_end=398
+  _globals['_CONTEXTMAINTENANCESERVICE']._serialized_start=400
+  _globals['_CONTEXTMAINTENANCESERVICE']._serialized_end=517
 # @@protoc_insertion_point(module_scope)

@@ -77,3 +77,25 @@ class MaintenanceReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MaintenanceReply: _TypeAlias = MaintenanceReply  # noqa: Y015
+
+@_typing.final
+class VersionKey(_message.Message):
+    """Follows the `tallystick.v1.Cursor` that is stored with a named version. Each of the two skips the other's fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_DIGEST_FIELD_NUMBER: _builtins.int
+    key_digest: _builtins.bytes
+    """of the idempotency key with which the version was saved"""
+    def __init__(
+        self,
+        *,
+        key_digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_digest", b"key_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VersionKey: _TypeAlias = VersionKey  # noqa: Y015

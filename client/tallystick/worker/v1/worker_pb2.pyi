@@ -650,6 +650,7 @@ class Restore(_message.Message):
     NOW_UNIX_MS_FIELD_NUMBER: _builtins.int
     SCHEMA_FIELD_NUMBER: _builtins.int
     DRAWS_WRITER_FIELD_NUMBER: _builtins.int
+    ONLY_LOOKS_UP_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
     """a named version: the whole document as an update"""
     writer: _builtins.int
@@ -659,6 +660,8 @@ class Restore(_message.Message):
     """the context's schema; violations are flagged"""
     draws_writer: _builtins.bool
     """write under a random id chosen by the worker"""
+    only_looks_up: _builtins.bool
+    """change nothing: `changed` says whether this restore was made before"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     @_builtins.property
@@ -676,10 +679,11 @@ class Restore(_message.Message):
         now_unix_ms: _builtins.int = ...,
         schema: _builtins.bytes = ...,
         draws_writer: _builtins.bool = ...,
+        only_looks_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "edit", b"edit", "id", b"id", "to", b"to"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "draws_writer", b"draws_writer", "edit", b"edit", "id", b"id", "now_unix_ms", b"now_unix_ms", "schema", b"schema", "to", b"to", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "content", b"content", "draws_writer", b"draws_writer", "edit", b"edit", "id", b"id", "now_unix_ms", b"now_unix_ms", "only_looks_up", b"only_looks_up", "schema", b"schema", "to", b"to", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_to: _TypeAlias = _typing.Literal["at", "content"]  # noqa: Y015
     _WhichOneofArgType_to: _TypeAlias = _typing.Literal["to", b"to"]  # noqa: Y015
@@ -747,10 +751,13 @@ class Rebuild(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     MAY_RENUMBER_FIELD_NUMBER: _builtins.int
     IS_EXACT_FIELD_NUMBER: _builtins.int
+    RECEIPTS_FIELD_NUMBER: _builtins.int
     may_renumber: _builtins.bool
     """every node can convert late updates for a base that is made by renumbering"""
     is_exact: _builtins.bool
     """every node keeps aside what it cannot convert exactly, if the base says so"""
+    receipts: _builtins.str
+    """stored in the base, to recognize repeated compactions; empty: keep the stored ones"""
     @_builtins.property
     def id(self) -> _peer_pb2.ContextId: ...
     def __init__(
@@ -759,10 +766,11 @@ class Rebuild(_message.Message):
         id: _peer_pb2.ContextId | None = ...,
         may_renumber: _builtins.bool = ...,
         is_exact: _builtins.bool = ...,
+        receipts: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_exact", b"is_exact", "may_renumber", b"may_renumber"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_exact", b"is_exact", "may_renumber", b"may_renumber", "receipts", b"receipts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
