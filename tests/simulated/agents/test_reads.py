@@ -11,7 +11,6 @@ import pytest
 from tallystick import Consistency, Invalid, NotFound, Reason, Unavailable, ops
 from tallystick.testing import SimCluster
 from tallystick_node.api.reads import ReadServicer
-from tallystick_node.runtime import assembly
 from tests.simulated.harness.reads import (
     conversation,
     counted_calls,
@@ -345,7 +344,8 @@ def test_a_node_that_is_cut_off_answers_only_what_its_consistency_allows():
 def test_reads_continue_at_an_older_node_when_theirs_is_killed(monkeypatch):
     monkeypatch.setattr("tallystick_node.core.limits.PAGE_BYTES", 300)
     monkeypatch.setattr("tallystick_node.storage.limits.CHECKPOINTS_EXAMINED", 2)
-    monkeypatch.setattr(assembly, "ReadServicer", lambda *a: ReadServicer(*a) if a[-1]._node_id == "a" else None)
+    add_to = ReadServicer.add_to
+    monkeypatch.setattr(ReadServicer, "add_to", lambda it, server: it._headers._node_id == "a" and add_to(it, server))
     calls = counted_calls(monkeypatch)
 
     async def scenario(cluster):

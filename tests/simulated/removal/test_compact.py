@@ -10,10 +10,11 @@ from tallystick import Denied, Mutation, Reason, RetentionHold, RetentionPolicy,
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
 from tallystick.history import beginning, export
-from tallystick_node.api import retention as on_request
-from tallystick_node.api.retention import RetentionService
+from tallystick_node.api import retention
 from tallystick_node.config.values import ArchiveSetting
+from tallystick_node.core.retention import CompactLog, SetRetention
 from tallystick_node.core.retention import RetentionPolicy as CorePolicy
+from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention import log_reader
 from tests.simulated.harness.removal import (
     checkpoint_names,
@@ -38,7 +39,7 @@ async def counted(client, count):
 
 @pytest.fixture
 def small_parts(monkeypatch):
-    for module in (log_reader, on_request):
+    for module in (log_reader, retention):
         monkeypatch.setattr(module, "PART_MUTATIONS", 4)
 
 
@@ -214,16 +215,17 @@ def test_nothing_is_removed_while_the_archive_fails(tmp_path):
 
 
 def test_an_archive_that_is_named_during_the_call_gets_the_history(tmp_path, monkeypatch):
-    compact = RetentionService.compact_completely
+    submit = ReplicatedLog.submit
 
-    async def after_a_new_policy(service, *args, **options):
-        await service.set_policy("demo", CorePolicy(archive="cold"), actor="", timeout_s=5.0)
-        return await compact(service, *args, **options)
+    async def after_a_new_policy(log, command, *args, **options):
+        if isinstance(command, CompactLog):
+            await submit(log, SetRetention(log.unix_ms(), "demo", CorePolicy(archive="cold"), ""), 5.0, object)
+        return await submit(log, command, *args, **options)
 
     async def scenario(_, client):
         assert (await (await counted(client, 3)).compact()).mutations == 3
 
-    monkeypatch.setattr(RetentionService, "compact_completely", after_a_new_policy)
+    monkeypatch.setattr(ReplicatedLog, "submit", after_a_new_policy)
     play(scenario, archives=(ArchiveSetting("cold", tmp_path),))
     assert sorted(archived(tmp_path)[1]["a", "main"]) == [1, 2, 3]
 

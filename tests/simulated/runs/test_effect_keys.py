@@ -8,7 +8,8 @@ import pytest
 
 from tallystick import Agent
 from tallystick.testing import SimCluster
-from tallystick_node.api import steps
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.versions import Since
 from tests.seeds.restored_backups import restore_all
 from tests.simulated.nodes.test_backups import saved
 
@@ -91,7 +92,7 @@ def test_steps_from_before_the_upgrade_keep_their_keys_on_branches_too(monkeypat
         async with cluster.connect() as client:
             agent = client.agent("shop")
             with monkeypatch.context() as older:
-                older.setattr(steps, "_NEW_SINCE", 99)
+                older.setattr(Replica, "version", Since.STEP_CHANGES - 1)
                 began = await agent.steps.begin("pay", idempotency_key="k")
             assert began.step.effect_key == hashlib.sha256(f"{client.namespace}\nshop\n1".encode()).hexdigest()[:32]
             again = await agent.steps.begin("pay", idempotency_key="k")  # the answer was lost during the upgrade

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -15,9 +15,8 @@ from tallystick import Client, Invalid, Lease, Reason, StaleOwner
 from tallystick.leases import renewals
 from tallystick.testing import SimCluster
 from tallystick.v1 import common_pb2, lease_pb2
-from tallystick_node.api.leases import LeaseService, LeaseServicer
+from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.core import limits
-from tallystick_node.core.types import Target
 
 TTL_S = 3.0
 
@@ -31,13 +30,13 @@ def run(scenario: Callable[[SimCluster], Awaitable[None]], *, seed: int = 1) -> 
 def requests(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The agents of each request that renewed several leases."""
     asked: list[list[str]] = []
-    renew_many = LeaseService.renew_many
+    renew_many = LeaseServicer.RenewLeases
 
-    async def noted(store: LeaseService, leases: Iterable[tuple[Target, int]], **options: Any) -> Any:
-        asked.append([target.agent for target, _ in leases])
-        return await renew_many(store, leases, **options)  # type: ignore[arg-type]
+    async def noted(servicer: LeaseServicer, request: lease_pb2.RenewLeasesRequest, context: Any) -> Any:
+        asked.append([each.agent.agent for each in request.leases])
+        return await renew_many(servicer, request, context)
 
-    monkeypatch.setattr(LeaseService, "renew_many", noted)
+    monkeypatch.setattr(LeaseServicer, "RenewLeases", noted)
     return asked
 
 
@@ -88,14 +87,14 @@ def test_a_lease_that_was_taken_away_fails_alone(requests: list[list[str]]) -> N
 
 def test_a_lease_released_during_its_renewal_does_not_affect_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     in_flight = asyncio.Event()
-    renew_many = LeaseService.renew_many
+    renew_many = LeaseServicer.RenewLeases
 
-    async def slow(store: LeaseService, *args: Any, **options: Any) -> Any:
+    async def slow(*args: Any) -> Any:
         in_flight.set()
         await asyncio.sleep(0.5)
-        return await renew_many(store, *args, **options)
+        return await renew_many(*args)
 
-    monkeypatch.setattr(LeaseService, "renew_many", slow)
+    monkeypatch.setattr(LeaseServicer, "RenewLeases", slow)
 
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client, AsyncExitStack() as stack:
@@ -113,20 +112,20 @@ def test_a_lease_released_during_its_renewal_does_not_affect_the_others(monkeypa
 @pytest.mark.slow
 def test_nodes_that_renew_one_lease_at_a_time_are_asked_so(monkeypatch: pytest.MonkeyPatch) -> None:
     together, single = 0, 0
-    renew = LeaseService.renew
+    renew = LeaseServicer.RenewLease
 
     async def unknown(_service: LeaseServicer, _request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         nonlocal together
         together += 1
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
 
-    async def counted(store: LeaseService, *args: Any, **options: Any) -> Any:
+    async def counted(*args: Any) -> Any:
         nonlocal single
         single += 1
-        return await renew(store, *args, **options)
+        return await renew(*args)
 
     monkeypatch.setattr(LeaseServicer, "RenewLeases", unknown)
-    monkeypatch.setattr(LeaseService, "renew", counted)
+    monkeypatch.setattr(LeaseServicer, "RenewLease", counted)
 
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client, AsyncExitStack() as stack:

@@ -10,9 +10,8 @@ import pytest
 
 from tallystick import Agent, Conflict, Invalid, Lease, LeaseChange, LeaseEvent, Reason, StaleOwner, ops
 from tallystick.testing import SimCluster
-from tallystick_node.api.leases import LeaseService
+from tallystick_node.api.leases import LeaseServicer
 from tallystick_node.core.leases import LeaseResult
-from tallystick_node.core.types import Target
 from tallystick_node.services.lease_expiry import TICK_S
 
 TTL_S = 3.0
@@ -324,15 +323,15 @@ def test_who_is_cancelled_while_acquiring_leaves_nothing_held() -> None:
 def test_a_request_that_is_decided_after_its_caller_was_cancelled_leaves_nothing_held(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    acquire, is_first = LeaseService.acquire, True
+    acquire, is_first = LeaseServicer.AcquireLease, True
 
-    async def late(store: LeaseService, target: Target, holder: str, ttl_ms: int, **options: Any) -> LeaseResult:
+    async def late(*args: Any) -> Any:
         nonlocal is_first
         if is_first:
             is_first = False
-            deciding = asyncio.create_task(_later(lambda: acquire(store, target, holder, ttl_ms, **options)))
+            deciding = asyncio.create_task(_later(lambda: acquire(*args)))
             return await asyncio.shield(deciding)  # what a node has proposed is decided, whoever waits for it
-        return await acquire(store, target, holder, ttl_ms, **options)
+        return await acquire(*args)
 
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(actor="one") as one, cluster.connect(actor="two") as two:
@@ -344,7 +343,7 @@ def test_a_request_that_is_decided_after_its_caller_was_cancelled_leaves_nothing
             async with two.agent("worker").lease(ttl_s=TTL_S, wait_s=SOON_S) as lease:
                 assert lease.is_held
 
-    monkeypatch.setattr(LeaseService, "acquire", late)
+    monkeypatch.setattr(LeaseServicer, "AcquireLease", late)
     run(scenario)
 
 
@@ -391,6 +390,6 @@ def test_a_renewed_lease_counts_from_the_request(monkeypatch: pytest.MonkeyPatch
                 await lease.renew()
             assert 0 < lease.remaining_s <= 4.0
 
-    monkeypatch.setattr(LeaseService, "renew", answered_late(LeaseService.renew))
-    monkeypatch.setattr(LeaseService, "renew_many", answered_late(LeaseService.renew_many))
+    monkeypatch.setattr(LeaseServicer, "RenewLease", answered_late(LeaseServicer.RenewLease))
+    monkeypatch.setattr(LeaseServicer, "RenewLeases", answered_late(LeaseServicer.RenewLeases))
     run(scenario)

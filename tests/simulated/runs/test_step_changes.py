@@ -27,7 +27,8 @@ from tallystick import (
 from tallystick.runs.steps import StepChange
 from tallystick.schemas import Known
 from tallystick.testing import SimCluster
-from tallystick_node.api.steps import StepService
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.versions import Since
 from tests.simulated.agents.test_older_clients import reading
 from tests.simulated.harness.schemas import BY_NUMBER, PLANS, begin
 
@@ -222,7 +223,7 @@ def test_an_agent_that_was_created_again_in_an_old_version_is_migrated_by_the_ne
 def test_an_effect_does_not_run_where_its_change_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(_: Client, agent: Agent, bank: Bank) -> None:
         with monkeypatch.context() as older:
-            older.setattr(StepService, "may_change_state", False)
+            older.setattr(Replica, "version", Since.STEP_CHANGES - 1)
             for _ in range(2):
                 with pytest.raises(Unavailable, match="all nodes are upgraded"):
                     await agent.step("pay-7", bank.pay, change=receipt)

@@ -11,6 +11,8 @@ from tallystick import Agent, Client, Conflict, Invalid, LeaseChange, Supervisor
 from tallystick.agents.supervisor import AgentState, Program
 from tallystick.leases.lease import Lease
 from tallystick.testing import SimCluster
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.versions import Since
 
 TTL_S = 5.0
 
@@ -348,7 +350,7 @@ def test_who_pauses_between_two_attempts_learns_that_the_agent_is_done(monkeypat
 
 @pytest.mark.slow
 def test_while_a_node_is_older_each_supervisor_runs_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick_node.api.leases._DONE_SINCE", 99)
+    monkeypatch.setattr(Replica, "version", Since.DONE_LEASES - 1)
 
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()

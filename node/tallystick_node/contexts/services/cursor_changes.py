@@ -24,7 +24,7 @@ from tallystick_node.contexts.updates import state_vectors
 
 
 class CursorChanges:
-    """Implements `tallystick_node.api.causality.ContextChanges`."""
+    """Reports how contexts have changed since a client read them, for `CausalityServicer`."""
 
     def __init__(self, registry: ContextRegistry, merged: DocumentService, hub: DocumentHub) -> None:
         self._registry = registry

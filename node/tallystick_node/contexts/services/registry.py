@@ -41,7 +41,6 @@ from tallystick_node.core.contexts import (
 from tallystick_node.core.json_values import parse_json
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
-from tallystick_node.encoding.commands import encode_command
 from tallystick_node.services import visible
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, unrestricted, visible_page
@@ -104,12 +103,12 @@ class ContextRegistry:
 
         Raises:
             Refused: AlreadyExists (another document has the name), NotFound (the guid was deleted), Invalid.
-            Unavailable, Undecided: as `ReplicatedLog.decide`.
+            Unavailable, Undecided: as `ReplicatedLog.submit`.
         """
         _check_schema(schema)
         _check_base("seed", seed, limits.SEED_BYTES)
         command = CreateContext(self._clock_ms(), namespace, name, guid, schema, seed, actor)
-        done = await self._log.decide(encode_command(command), timeout_s, ContextResult)
+        done = await self._log.submit(command, timeout_s, ContextResult)
         return done.record
 
     async def add_roots(self, record: ContextRecord, roots: bytes, *, actor: str, timeout_s: float) -> None:
@@ -117,14 +116,14 @@ class ContextRegistry:
 
         Raises:
             Refused: NotFound, Invalid.
-            Unavailable, Undecided: as `ReplicatedLog.decide`; a retry is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; a retry is safe.
         """
         check_bytes("new_roots", roots, limits.SCHEMA_BYTES)
         new = parse_json(roots, "new_roots", depth_limit=SCHEMA_DEPTH)
         while (schema := schemas.with_roots(record.schema, new)) != record.schema:  # again if others added roots first
             _check_schema(schema)
             command = ExtendContextSchema(self._clock_ms(), record.guid, record.schema, schema, actor)
-            record = (await self._log.decide(encode_command(command), timeout_s, ContextResult)).record
+            record = (await self._log.submit(command, timeout_s, ContextResult)).record
 
     async def delete(
         self, namespace: str, name: str, guid: bytes, *, actor: str, timeout_s: float
@@ -133,31 +132,31 @@ class ContextRegistry:
 
         Raises:
             Refused: NotFound, Invalid.
-            Unavailable, Undecided: as `ReplicatedLog.decide`.
+            Unavailable, Undecided: as `ReplicatedLog.submit`.
         """
         command = DeleteContext(self._clock_ms(), namespace, name, guid, actor)
-        return await self._log.decide(encode_command(command), timeout_s, ContextDeleteResult)
+        return await self._log.submit(command, timeout_s, ContextDeleteResult)
 
     async def allocate_writers(self, namespace: str, count: int, *, actor: str, timeout_s: float) -> WriterIdsResult:
         """Allocate writer ids that were never used.
 
         Raises:
             Refused: Invalid, QuotaExceeded.
-            Unavailable, Undecided: as `ReplicatedLog.decide`; a retry is safe but uses up more ids.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; a retry is safe but uses up more ids.
         """
         check_number("count", count, limits.WRITERS_BLOCK)
         command = AllocateWriters(self._clock_ms(), namespace, count, actor)
-        return await self._log.decide(encode_command(command), timeout_s, WriterIdsResult)
+        return await self._log.submit(command, timeout_s, WriterIdsResult)
 
     async def seal(self, guid: bytes, epoch: int, *, actor: str, timeout_s: float) -> ContextRecord:
         """Make an epoch read-only, except for edits that nodes get from peers. `record.seal` identifies this change.
 
         Raises:
             Refused: NotFound, Conflict (`EPOCH_CONFLICT`).
-            Unavailable, Undecided: as `ReplicatedLog.decide`; a retry is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; a retry is safe.
         """
         command = SealContext(self._clock_ms(), guid, epoch, actor)
-        done = await self._log.decide(encode_command(command), timeout_s, ContextResult)
+        done = await self._log.submit(command, timeout_s, ContextResult)
         return done.record
 
     async def start_epoch(
@@ -171,11 +170,11 @@ class ContextRegistry:
 
         Raises:
             Refused: NotFound, Conflict (`EPOCH_CONFLICT`: another epoch or seal), Invalid.
-            Unavailable, Undecided: as `ReplicatedLog.decide`; a retry is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; a retry is safe.
         """
         _check_base("base", base, limits.BASE_BYTES)
         command = StartEpoch(self._clock_ms(), guid, epoch, seal, base, actor)
-        done = await self._log.decide(encode_command(command), timeout_s, ContextResult)
+        done = await self._log.submit(command, timeout_s, ContextResult)
         return done.record
 
     async def save_version(
@@ -185,7 +184,7 @@ class ContextRegistry:
 
         Raises:
             Refused: AlreadyExists, NotFound, Conflict (`EPOCH_CONFLICT`), Invalid.
-            Unavailable, Undecided: as `ReplicatedLog.decide`; a retry with the same content is safe.
+            Unavailable, Undecided: as `ReplicatedLog.submit`; a retry with the same content is safe.
         """
         check_bytes("content", version.content, limits.VERSION_BYTES)
         command = SaveVersion(
@@ -199,7 +198,7 @@ class ContextRegistry:
             version.checkpoint,
             actor,
         )
-        done = await self._log.decide(encode_command(command), timeout_s, VersionResult)
+        done = await self._log.submit(command, timeout_s, VersionResult)
         return done.version
 
     # Reads with a consistency level.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import cast
 
@@ -16,9 +16,9 @@ from tallystick_node.contexts import limits
 from tallystick_node.contexts.services import registry
 from tallystick_node.contexts.services.registry import ContextRegistry, NewVersion
 from tallystick_node.core.contexts import AllocateWriters, ContextChange, ContextEvent
-from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.database import Database
@@ -77,13 +77,11 @@ class Stage:
     def __init__(self, path: Path) -> None:
         self.database = Database.open(path)
         self.runner = AgreeingRunner()
-        self.machine = EntryApplier(self.database, self._publish)
+        self.machine = EntryApplier(self.database, Feed(self.database.reads))
         self.runner.machine = self.machine
-        access = ReplicatedLog(cast("Runner[Outcomes]", self.runner), self.machine, lambda error: None)
+        access = ReplicatedLog(cast("Runner[Outcomes]", self.runner), None, self.machine, None, lambda error: None)
         self.contexts = ContextRegistry(access, self.database.reads.contexts, lambda: 1000)
-
-    def _publish(self, events: Sequence[Event], _position: int) -> None:
-        self.contexts.on_events(events)
+        self.machine.listeners.append(self.contexts)
 
     async def create(self, name: str = "plan", guid: bytes = GUID, *, schema: bytes = b"", seed: bytes = b"") -> None:
         record = await self.contexts.create(
