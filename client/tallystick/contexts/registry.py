@@ -20,7 +20,7 @@ from tallystick._rpc.repeating import if_undecided
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
-from tallystick.errors import AlreadyExists, Reason, Unavailable
+from tallystick.errors import AlreadyExists, Denied, Reason, Unavailable
 from tallystick.v1 import common_pb2, context_pb2
 
 _WITH_GUID: Final = 'Repeat the call with `guid=bytes.fromhex(error.metadata["guid"])`.'
@@ -147,6 +147,7 @@ class Contexts:
 
         Raises:
             Unavailable: `BEHIND`: a key was given, and not all nodes are upgraded.
+            Denied: a key was given, and the caller may not read the context.
         """
         key = self._calls.key(given)
         if not self._takes_keys:  # once true, it stays so
@@ -154,9 +155,14 @@ class Contexts:
             request = context_pb2.DescribeContextRequest(
                 context=self._ref(name), options=self._calls.session.read_options(newest)
             )
-            answer = await self._calls.read(
-                lambda node: node.contexts.DescribeContext, request, consistency=newest, timeout_s=timeout_s
-            )
+            try:
+                answer = await self._calls.read(
+                    lambda node: node.contexts.DescribeContext, request, consistency=newest, timeout_s=timeout_s
+                )
+            except Denied:
+                if given:
+                    raise
+                return ""  # the call itself needs no right to read
             self._takes_keys = answer.takes_keys
         if given and not self._takes_keys:
             message = (

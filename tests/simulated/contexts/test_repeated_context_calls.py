@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tallystick import AlreadyExists, Client, Unavailable, Undecided
+from tallystick import AlreadyExists, Client, Denied, Unavailable, Undecided
 from tallystick.contexts.replica_state import ReplicaState
 from tallystick.testing import SimCluster
 from tallystick_node.consensus.replica import Replica
@@ -196,6 +196,18 @@ def test_keys_are_refused_until_all_nodes_are_upgraded(monkeypatch: pytest.Monke
     run(scenario)
 
 
+def test_a_compaction_without_a_key_needs_no_right_to_read() -> None:
+    async def scenario(client: Client) -> None:
+        await client.create_context("plan")
+        stored = client.stored_context("plan")
+        with patch.object(client._calls, "read", side_effect=Denied("no right to read")):
+            assert (await stored.compact()).info.epoch == 2
+            with pytest.raises(Denied):
+                await stored.compact(idempotency_key="mine")
+
+    run(scenario)
+
+
 async def text_to_restore(client: Client) -> None:
     """Save the text "once" as the version "a", and delete it. A second restore beside the first would double it."""
     async with client.context("plan") as plan:
@@ -211,13 +223,14 @@ def test_a_restore_is_not_repeated_at_a_node_that_lacks_it() -> None:
         async with cluster.connect(nodes=[first]) as there, cluster.connect(nodes=[second]) as here:
             await text_to_restore(there)
             await cluster.sleep(1)
-            with patch.object(OutgoingQueue, "push"):
+            with patch.object(OutgoingQueue, "push"):  # a restore to a number is not sent to the leader
                 with pytest.raises(Undecided):
-                    await there.stored_context("plan").restore("a", idempotency_key="back", timeout_s=0.5)
+                    await there.stored_context("plan").restore(1, idempotency_key="back", timeout_s=0.5)
                 assert await here.stored_context("plan").to_json() != {"notes": "once"}
-            assert (await here.stored_context("plan").restore("a", idempotency_key="back"))[0]
+            assert (await here.stored_context("plan").restore(1, idempotency_key="back"))[0]
             await cluster.sleep(3)
-            assert await here.stored_context("plan").to_json() == {"notes": "once"}
+            for client in (here, there):
+                assert await client.stored_context("plan").to_json() == {"notes": "once"}
 
     with SimCluster(nodes=3, seed=1, contexts=True) as cluster:
         cluster.run(scenario)

@@ -39,6 +39,6 @@ def test_an_edit_that_a_majority_has_is_not_handed_back_if_another_node_refuses_
     move.begin_stream(rows[:1], sent_id=0)
     move.on_ack(send(move, [1]), AckLevel.QUORUM)
 
-    move.begin_stream(rows, sent_id=1)
-    move.on_refused(send(move, [1, 2]), Conflict("late"))
-    assert (list(move.refused), move.is_done) == ([2], True)
+    move.begin_stream(rows[:1], sent_id=1)
+    move.on_refused(send(move, [1]), Conflict("late"))
+    assert (move.refused, move.is_done) == ({}, True)

@@ -70,7 +70,9 @@ def test_a_document_that_was_copied_takes_no_late_edit_but_knows_its_own(voter, 
     assert late(voter, edit).is_unconverted
     assert json.loads(voter.json(epoch=2)) == {"tasks": {"early": 1}}
     assert voter.merge(edit, epoch=2, carry_over=True).is_novel  # as from an older client
-    assert late(voter, replica.set("later", 1)).is_unconverted, "the older client's converter is not exact"
+    voter.reopen()
+    assert voter.merge(replica.set("later", 1), epoch=2, carry_over=True).is_novel
+    assert late(voter, replica.set("last", 1)).is_unconverted, "the older client's converter is not exact"
 
 
 def test_an_edit_that_missed_two_compactions_is_not_converted(voter):
