@@ -143,6 +143,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
             header=self._headers.make(),
             info=messages.context_info(record),
             subscribers=self._documents.subscribers(record),
+            takes_keys=self._documents.takes_keys(),
         )
         with contextlib.suppress(TallystickError):
             described = await self._documents.described(record)
@@ -229,6 +230,7 @@ class ContextServicer(calls.Servicer, context_pb2_grpc.ContextServiceServicer):
             self._registry.info(request.context.namespace, request.context.name),
             actor=calls.actor(context, request.actor),
             timeout_s=calls.timeout_s(context),
+            key=request.idempotency_key,
         )
         return context_pb2.CompactContextResponse(
             header=self._headers.make(),
