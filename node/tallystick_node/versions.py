@@ -52,7 +52,7 @@ class Since(enum.IntEnum):
     """Nodes convert updates that arrive after the compaction of a context."""
 
     CONTEXT_MAINTENANCE = 7
-    """Nodes trim contexts, and show the late edits that they kept aside."""
+    """Nodes trim contexts, show the late edits that they kept aside, and take keys for versions and compactions."""
     EXACT_CONVERSION = 7
     """Nodes hand back or keep aside the late updates that they cannot convert exactly."""
 

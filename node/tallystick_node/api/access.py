@@ -22,7 +22,6 @@ from tallystick_node.core.json_values import canonical_json
 from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.queries import StateQueries
-from tallystick_node.versions import Since
 
 log: Final = logging.getLogger(__name__)
 
@@ -61,8 +60,7 @@ class AccessServicer(calls.StoreServicer, access_pb2_grpc.AccessServiceServicer)
         self._check_stays_admin(sender, rules)
         actor = sender.name.encode(errors="replace")[: limits.ACTOR_BYTES].decode(errors="ignore")
         command = with_key(SetAccess(self._log.unix_ms(), rules.encode(), expected, actor), request.idempotency_key)
-        await self._log.wait_version(Since.ACCESS_RULES, "access control", timeout_s)
-        done = await self._log.submit(command, timeout_s, AccessResult)
+        done = await self._log.submit(command, timeout_s, AccessResult, what="access control")
         return access_pb2.SetAccessResponse(header=self._headers.make(), revision=revision(done.position))
 
     @calls.unary

@@ -134,7 +134,6 @@ class BranchServicer(calls.StoreServicer, branch_pb2_grpc.BranchServiceServicer)
     @calls.unary
     async def CopyAgent(self, request: branch_pb2.CopyAgentRequest, context: Context) -> branch_pb2.CopyAgentResponse:
         timeout_s = calls.timeout_s(context)
-        await self._log.wait_version(Since.COPIES, "copying an agent", timeout_s)
         command = CopyAgent(
             self._log.unix_ms(),
             messages.target(request.agent),
@@ -142,7 +141,9 @@ class BranchServicer(calls.StoreServicer, branch_pb2_grpc.BranchServiceServicer)
             expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
             actor=calls.actor(context, request.actor),
         )
-        done = await self._log.submit(with_key(command, request.idempotency_key), timeout_s, CopyResult)
+        done = await self._log.submit(
+            with_key(command, request.idempotency_key), timeout_s, CopyResult, what="copying an agent"
+        )
         return branch_pb2.CopyAgentResponse(
             header=self._headers.make(), revision=messages.revision(done.position), replayed=done.replayed
         )

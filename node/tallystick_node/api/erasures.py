@@ -74,7 +74,6 @@ class ErasureServicer(calls.StoreServicer, erasure_pb2_grpc.ErasureServiceServic
     async def EraseAgent(self, request: EraseAgentRequest, context: Context) -> EraseAgentResponse:
         """Commit one command of an erasure, and list what the state still has that may be the agent's."""
         target, timeout_s = messages.target(request.agent), calls.timeout_s(context)
-        await self._log.wait_version(Since.ERASURE, "erasing an agent", timeout_s)
         keeps_keys = await self._log.has_version(Since.ERASED_KEYS, timeout_s)
         command = EraseAgent(
             self._log.unix_ms(),
@@ -85,7 +84,7 @@ class ErasureServicer(calls.StoreServicer, erasure_pb2_grpc.ErasureServiceServic
             request.actor,
             keeps_keys=keeps_keys,
         )
-        done = await self._log.submit(command, timeout_s, EraseResult)
+        done = await self._log.submit(command, timeout_s, EraseResult, what="erasing an agent")
         erasures = self._reads.erasures
         team_checkpoints = self._log.read_or_stop(lambda: erasures.team_checkpoints(command, is_alone=False))
         return EraseAgentResponse(

@@ -170,7 +170,6 @@ class RetentionServicer(calls.StoreServicer, retention_pb2_grpc.RetentionService
         self, request: retention_pb2.DeleteCheckpointsRequest, context: Context
     ) -> retention_pb2.DeleteCheckpointsResponse:
         timeout_s = calls.timeout_s(context)
-        await self._log.wait_version(Since.REMOVALS, "deleting checkpoints", timeout_s)
         command = DeleteCheckpoints(
             self._log.unix_ms(),
             messages.target(request.agent),
@@ -180,7 +179,9 @@ class RetentionServicer(calls.StoreServicer, retention_pb2_grpc.RetentionService
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
         )
-        done = await self._log.submit(with_key(command, request.idempotency_key), timeout_s, CheckpointsDeleteResult)
+        done = await self._log.submit(
+            with_key(command, request.idempotency_key), timeout_s, CheckpointsDeleteResult, what="deleting checkpoints"
+        )
         return retention_pb2.DeleteCheckpointsResponse(
             header=self._headers.make(),
             deleted=done.deleted,

@@ -39,10 +39,16 @@ from tallystick_node.core.logs import AgentCommand
 from tallystick_node.core.state_machine import Command, Outcome
 from tallystick_node.core.steps import StepCommand
 from tallystick_node.core.types import Refusal
-from tallystick_node.encoding.commands import access_field, batch_commands, encode_command, encode_request
+from tallystick_node.encoding.commands import (
+    access_field,
+    batch_commands,
+    encode_command,
+    encode_request,
+    required_version,
+)
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFailedError, StorageError
-from tallystick_node.versions import Since
+from tallystick_node.versions import NEWEST_VERSION, Since
 
 Found = TypeVar("Found")
 OutcomeT = TypeVar("OutcomeT")
@@ -147,16 +153,21 @@ class ReplicatedLog:
 
     # Writes
 
-    async def submit(self, command: Command, timeout_s: float, expected: type[OutcomeT], *, key: str = "") -> OutcomeT:
+    async def submit(
+        self, command: Command, timeout_s: float, expected: type[OutcomeT], *, key: str = "", what: str = "this call"
+    ) -> OutcomeT:
         """Commit a command, and return its result once this node has applied it.
 
         Args:
             key: idempotency key for a command of a log or a step. Other commands contain their keys.
+            what: the feature, for the error if a member cannot read the command yet.
 
         Raises:
             Refused: the command breaks a rule, or the state machine refused it.
-            Unavailable, Undecided: as `propose`.
+            Unavailable, Undecided: as `propose`; or `BEHIND`, a member has an older version than the command needs.
         """
+        if self._replica.version < NEWEST_VERSION:
+            await self.wait_version(required_version(command), what, timeout_s)
         (outcome,) = await self.propose(_encode(command, key), timeout_s)
         return unwrap_outcome(outcome, expected)
 
@@ -168,8 +179,10 @@ class ReplicatedLog:
         The timeout applies to each proposal. There is only one, unless the commands exceed the size of a command.
 
         Raises:
-            Unavailable, Undecided: as `propose`.
+            Unavailable, Undecided: as `submit`.
         """
+        if commands and self._replica.version < NEWEST_VERSION:
+            await self.wait_version(max(required_version(command) for command, _ in commands), "this call", timeout_s)
         encoded = [_encode_or_refuse(command, key) for command, key in commands]
         outcomes: list[Outcome] = []
         with undecided_once_any(outcomes, len(commands)):

@@ -1,0 +1,34 @@
+"""No command reaches the log before every member reads it, even if its servicer forgets to ask."""
+
+from __future__ import annotations
+
+import pytest
+
+from tallystick import Reason, Unavailable, ops
+from tallystick.testing import SimCluster
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.core import state_machine
+from tallystick_node.core.leases import AcquireLease, RenewLease
+from tallystick_node.versions import NEWEST_VERSION, Since
+
+
+@pytest.mark.parametrize("command", [AcquireLease, RenewLease], ids=["alone", "in a batch"])
+def test_a_command_waits_for_the_version_in_its_row(command, monkeypatch) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect(timeout_s=1) as client:
+            agent = client.agent("a")
+            await agent.append(ops.set("/n", 1))
+            if command is AcquireLease:
+                with pytest.raises(Unavailable, match="once all nodes are upgraded") as refused:
+                    await agent.lease().__aenter__()
+                assert refused.value.reason is Reason.BEHIND
+                assert not (await agent.describe_lease()).is_held
+            else:
+                async with agent.lease(ttl_s=2) as one, client.agent("b").lease(ttl_s=2) as other:
+                    assert (await one.wait_lost(), await other.wait_lost()) == (True, True)
+
+    newer = state_machine.COMMANDS[command]._replace(since=Since(NEWEST_VERSION))
+    monkeypatch.setitem(state_machine.COMMANDS, command, newer)
+    monkeypatch.setattr(Replica, "version", NEWEST_VERSION - 1)
+    with SimCluster(nodes=1, seed=1) as cluster:
+        cluster.run(scenario)
