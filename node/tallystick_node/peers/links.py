@@ -22,7 +22,7 @@ from tallystick_node.peers.link import PeerLink
 from tallystick_node.peers.servicer import PeerServicer
 
 STALLED_CHECKS: Final = 12
-"""Calls of `check_removals` after which the node of an uncommitted removal gets links again."""
+"""Regular checks after which an uncommitted removal, or an unknown caller without a leader, leads to new links."""
 
 
 class PeerLinks:
@@ -109,17 +109,17 @@ class PeerLinks:
         else:
             link.send(message)
 
-    def update(self, members: Mapping[str, str]) -> None:
+    def update(self, members: Mapping[str, str], *, reconnects: bool = False) -> None:
         """Set the members, as for the constructor.
 
         Links to former members end soon after, and links to new ones start. A link is replaced if its endpoint changed,
-        or if the peer is too old for the cluster's version.
+        or if the peer is too old for the cluster's version. With `reconnects`, each connected link is replaced.
         """
         wanted = {peer_id: endpoint for peer_id, endpoint in members.items() if peer_id != self._local.node_id}
         ended = {
             peer_id: link
             for peer_id, link in self._links.items()
-            if wanted.get(peer_id) != link.endpoint or (link.is_connected and link.is_too_old)
+            if wanted.get(peer_id) != link.endpoint or (link.is_connected and (reconnects or link.is_too_old))
         }
         for peer_id, link in ended.items():
             del self._links[peer_id]
@@ -197,7 +197,7 @@ class PeerDirectory:
     def __init__(
         self,
         members: Members,
-        links: _LinkTargets,
+        links: PeerLinks,
         servicer: PeerServicer,
         has_leader: Callable[[], bool],
         *,
@@ -211,6 +211,8 @@ class PeerDirectory:
         self._reported: dict[str, str] = {}
         self._not_yet_removed: dict[str, str] = {}
         self._checks = 0
+        self._checks_without_leader = 0
+        self._strangers_refused = 0
 
     @property
     def endpoints(self) -> dict[str, str]:
@@ -249,6 +251,21 @@ class PeerDirectory:
         if stalled != self._not_yet_removed:
             self._not_yet_removed = stalled
             self._update_targets()
+
+    def check_strangers(self) -> None:
+        """Ask the peers for their members again if unknown nodes call while there is no leader. Call it regularly.
+
+        One of those nodes may be the leader, and a peer reports its members only when it accepts a link.
+        """
+        refused = self._servicer.counters.refused
+        count = refused[Refusal.UNKNOWN_NODE] + refused[Refusal.REMOVED]
+        if count == self._strangers_refused or self._has_leader():
+            self._checks_without_leader, self._strangers_refused = 0, count
+            return
+        self._checks_without_leader += 1
+        if self._checks_without_leader >= STALLED_CHECKS:
+            self._checks_without_leader, self._strangers_refused = 0, count
+            self._link_targets.update(self.endpoints, reconnects=True)
 
     def _update_targets(self) -> None:
         self._link_targets.update(self.endpoints)

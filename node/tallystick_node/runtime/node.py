@@ -297,6 +297,7 @@ class Node:
             self._parts.plain_members.look()
             self._parts.read_gate.look()
             self._parts.directory.check_removals(self._parts.replica.decided_members)
+            self._parts.directory.check_strangers()
             await asyncio.sleep(_CHECK_EVERY_S)
 
 

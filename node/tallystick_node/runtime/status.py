@@ -85,7 +85,11 @@ class NodeStatus:
     @property
     def has_leader(self) -> bool:
         """Whether this node knows the current leader."""
-        return self._replica.raft.leader_id is not None
+        raft = self._replica.raft
+        if raft.leader_id is None or raft.members.is_voter(self._config.node_id):
+            return raft.leader_id is not None
+        # A voter forgets a silent leader when it stands for election, which other nodes never do.
+        return self._host.consensus_clock() - raft.last_leader_contact_s < self._config.election_timeout_max_s
 
     def is_serving(self) -> bool:
         """Return whether this node can answer linearizable reads."""

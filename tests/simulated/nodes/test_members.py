@@ -131,3 +131,33 @@ def test_a_removed_node_stops_though_the_others_have_restarted_and_forgotten_it(
 
     with SimCluster(nodes=3, seed=1) as cluster:
         cluster.run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_learner", [True, False], ids=["learner", "voter"])
+def test_a_member_that_missed_the_addition_of_the_leader_finds_it(is_learner: bool) -> None:
+    """Its links to the other members never break, so no new link tells it about the leader by itself."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect() as client:
+
+            async def add(node_id: str) -> None:
+                await cluster.add_node(node_id)
+                await client.members.add(
+                    node_id, client_endpoint=cluster.endpoint(node_id), peer_endpoint=cluster.peer_endpoint(node_id)
+                )
+
+            await add("x")
+            if not is_learner:
+                await client.members.promote("x")
+            await cluster.wait_equal()
+            first = await cluster.wait_for_leader()
+            cluster.cut(first, "x")
+            await add("y")
+            await client.members.promote("y")
+            await client.members.transfer_leadership("y")
+            await client.agent("a").append(ops.set("/n", 1))
+            await cluster.wait_equal(within_s=30)
+
+    with SimCluster(nodes=3, seed=1) as cluster:
+        cluster.run(scenario)
