@@ -23,6 +23,7 @@ _MOVED: Final = {
     "history.bringing": "history.apply_merge",
     "history.changes": "history.diff",
     "history.merging": "history.merge",
+    "integrations.google_adk._layout": "integrations.google_adk._sessions",
     "retention.values": "retention",
     "runs.decorator": "runs.step_decorator",
     "runs.question": "runs.questions",
@@ -36,6 +37,7 @@ _MOVED: Final = {
     "steps.steps": "runs.steps",
     "steps.turn": "runs.turn",
     "steps.values": "runs.step_values",
+    "testing.flaky_calls": "testing.flaky_client",
     "testing.local_node": "testing.node_process",
     "testing.verdict": "testing.report",
 }

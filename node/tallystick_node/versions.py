@@ -23,6 +23,8 @@ class Since(enum.IntEnum):
     """Contexts accept writer ids that clients drew, subdocuments, and new roots of a schema."""
     ENDED_RUNS = 2
     """Compacting a log removes the steps of ended runs."""
+    FILE_COMPACTION = 2
+    """Nodes compact their files on request."""
     FORKS_FROM_CHECKPOINTS = 2
     """A fork names the checkpoint that it begins at."""
     MERGES = 2
