@@ -7,8 +7,7 @@ import pytest
 
 from tallystick import EndpointStatus, Role, Unavailable
 from tallystick_node.console import formats, limits
-from tallystick_node.console import overview as node_rows
-from tallystick_node.console.overview import Rates, node_problems
+from tallystick_node.console.overview import Rates, node_problems, node_rows
 from tallystick_node.console.widgets import ValueRows, texts_to_compare
 
 

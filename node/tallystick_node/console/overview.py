@@ -28,12 +28,11 @@ from tallystick import (
 )
 from tallystick.errors import REASONS
 from tallystick_node.console import limits, paths
-from tallystick_node.console import widgets as text
 from tallystick_node.console.actions import answer_button
 from tallystick_node.console.clients import first_items
 from tallystick_node.console.formats import ago, clock, count, holder, line, size
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import JsonValue, KeyedRows, Notice, card, link, muted, search_field, title
+from tallystick_node.console.widgets import JsonValue, KeyedRows, Notice, card, link, muted, search_field, text, title
 
 _MEANINGS: Final = {
     Activity.WAITING: "for a person",

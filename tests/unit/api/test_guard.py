@@ -13,7 +13,7 @@ import pytest
 
 from tallystick.errors import Denied, NoLeader, Reason, Undecided
 from tallystick.v1 import state_pb2
-from tallystick_node.access import limits as guard_limits
+from tallystick_node.access import limits
 from tallystick_node.access.active_rules import RECHECK, ActiveRules, RevokedInGroupError, without_recheck
 from tallystick_node.access.guard import Admission, Guard
 from tallystick_node.access.identity import Credentials, Identity
@@ -129,7 +129,7 @@ async def test_a_dry_run_counts_all_refusals_and_logs_few(caplog) -> None:
     node.allow(mode="log")
     for agent in ["x"] * 3 + [f"y{n}" for n in range(200)]:
         await node.append("ann", agent).admit()
-    assert len(logged(caplog, "access_would_refuse")) == guard_limits.REFUSALS_LOGGED
+    assert len(logged(caplog, "access_would_refuse")) == limits.REFUSALS_LOGGED
     node.now_ms += 60_000
     await node.append("ann", "x").admit()
 
@@ -143,7 +143,7 @@ async def test_a_dry_run_counts_all_refusals_and_logs_few(caplog) -> None:
 async def test_a_stream_depends_on_the_agents_that_it_wrote_last() -> None:
     node = Node()
     call = node.guard.call(node.caller("ann"), "AppendStream", ())
-    for agent in ["other", *["ann"] * guard_limits.STREAM_NEEDS]:
+    for agent in ["other", *["ann"] * limits.STREAM_NEEDS]:
         await call.admit_more(APPEND.needs(request(agent)))
     node.allow("ann")
     assert (await call.revoked()).metadata["object"] == "other"

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from tallystick._util.shield import shield
 from tallystick.errors import Denied, Reason, TallystickError, Undecided
-from tallystick_node.access import limits as guard_limits
+from tallystick_node.access import limits
 from tallystick_node.access.active_rules import RECHECK, RevokedInGroupError
 from tallystick_node.access.audit.log import OK
 from tallystick_node.access.guard import CANCELLED, Admission, Guard, Principal, Requirement
@@ -397,7 +397,7 @@ class _GuardedStream(_GrpcContext):
 async def _drain(messages: AsyncIterator[Any]) -> None:
     """Drop messages until the client pauses. A gRPC client whose write fails reports that in place of the status."""
     with contextlib.suppress(TimeoutError, StopAsyncIteration, DecodeError):
-        async with asyncio.timeout(guard_limits.DRAIN_S):
+        async with asyncio.timeout(limits.DRAIN_S):
             while True:
-                async with asyncio.timeout(guard_limits.DRAIN_PAUSE_S):
+                async with asyncio.timeout(limits.DRAIN_PAUSE_S):
                     await anext(aiter(messages))

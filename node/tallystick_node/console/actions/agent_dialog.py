@@ -11,12 +11,11 @@ from tallystick import JSON, Agent, Consistency, StateDigest, Step, StepStatus, 
 from tallystick.history.export import is_cluster_encrypted
 from tallystick.runs.step_values import SETTLED, StepError
 from tallystick_node.console import formats, paths
-from tallystick_node.console import widgets as text
 from tallystick_node.console.actions import downloads
 from tallystick_node.console.actions.dialog import PAUSES, ActionDialog, name_of
 from tallystick_node.console.actions.pauses import PERSON
 from tallystick_node.console.actions.refusal import NotSent, parse
-from tallystick_node.console.widgets import muted
+from tallystick_node.console.widgets import muted, text
 
 _SETTLE_CAUSE: Final = "console:settle"
 

@@ -13,10 +13,9 @@ from nicegui import ui
 from tallystick import JSON, Client, Question, Reason, Refused, Undecided
 from tallystick.json_text import to_text
 from tallystick_node.console import formats, limits
-from tallystick_node.console import widgets as text
 from tallystick_node.console.actions.dialog import ActionDialog
 from tallystick_node.console.actions.refusal import NotSent, parse
-from tallystick_node.console.widgets import JsonValue, muted
+from tallystick_node.console.widgets import JsonValue, muted, text
 
 _CAUSE: Final = "console:answer"
 

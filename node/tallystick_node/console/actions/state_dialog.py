@@ -29,11 +29,9 @@ from tallystick.history.diff_operations import mutations, operations
 from tallystick.history.merge import MissingType
 from tallystick.json_text import to_text
 from tallystick_node.console import formats, limits
-from tallystick_node.console import widgets as difference
-from tallystick_node.console import widgets as text
 from tallystick_node.console.actions.dialog import ActionDialog, name_of
 from tallystick_node.console.actions.refusal import NotSent, parse
-from tallystick_node.console.widgets import muted
+from tallystick_node.console.widgets import difference, muted, text
 
 _PAUSE: Final = "A running agent is paused between two steps for the write, and continues with the new state."
 _MOVED: Final = (

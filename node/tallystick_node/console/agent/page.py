@@ -10,7 +10,6 @@ from nicegui import ui
 
 from tallystick import Denied, LeaseChange, NotFound, Question
 from tallystick_node.console import formats, libraries, limits, paths
-from tallystick_node.console import widgets as text
 from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.agent import lists, point_parts
 from tallystick_node.console.agent.knowledge import KnowledgePart
@@ -20,7 +19,7 @@ from tallystick_node.console.agent.rows import Pages, Row, Rows, icon_button
 from tallystick_node.console.agent.timeline import Chart
 from tallystick_node.console.agent.visit import Visit
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import Notice, card, link, muted, tag, title
+from tallystick_node.console.widgets import Notice, card, link, muted, tag, text, title
 
 Part: TypeAlias = Callable[[Visit, Callable[[], bool]], object]
 """Draws the content of a tab. It reads only while its second argument returns true."""

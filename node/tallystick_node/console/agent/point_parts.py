@@ -15,13 +15,11 @@ from tallystick import JSON, Agent, DecidedMutation, Operation, OperationKind, T
 from tallystick.history import diff
 from tallystick.integrations._conversations import conversation_of
 from tallystick_node.console import formats, limits, paths
-from tallystick_node.console import widgets as difference
-from tallystick_node.console import widgets as text
 from tallystick_node.console.agent.log_reads import Head, read_backward, read_head
 from tallystick_node.console.agent.points import find_point, why_no_state
 from tallystick_node.console.agent.rows import Pages, Row, Rows, author, kind_label, operation_text
 from tallystick_node.console.agent.visit import Visit
-from tallystick_node.console.widgets import JsonValue, Notice, heading, link, muted, tag
+from tallystick_node.console.widgets import JsonValue, Notice, difference, heading, link, muted, tag, text
 
 
 def mutation_part(visit: Visit) -> None:

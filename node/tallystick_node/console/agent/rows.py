@@ -11,9 +11,8 @@ from nicegui import ui
 from tallystick import JSON, DecidedMutation, Operation, OperationKind
 from tallystick._model.step_names import readable_name
 from tallystick_node.console import limits
-from tallystick_node.console import widgets as text
 from tallystick_node.console.formats import brief, line
-from tallystick_node.console.widgets import Tone, link, muted, tag
+from tallystick_node.console.widgets import Tone, link, muted, tag, text
 
 _SHOWN_OPERATIONS: Final = 3
 _PREVIEW_CHARS: Final = 90

@@ -6,11 +6,10 @@ from nicegui import ui
 
 from tallystick.contexts import BlameLine, Edit, StoredContext
 from tallystick_node.console import formats, limits
-from tallystick_node.console import widgets as text
 from tallystick_node.console.context import wording
 from tallystick_node.console.context.reading import Root
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import heading, muted, paged_rows
+from tallystick_node.console.widgets import heading, muted, paged_rows, text
 
 
 def edit_time(edit: Edit) -> None:

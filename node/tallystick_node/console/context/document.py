@@ -13,12 +13,11 @@ from tallystick import JSON
 from tallystick.contexts import ClaimInfo, StoredContext
 from tallystick.contexts.views.claims import claims_agent, claims_in
 from tallystick_node.console import formats, limits
-from tallystick_node.console import widgets as text
 from tallystick_node.console.context import wording
 from tallystick_node.console.context.authors import authors_dialog
 from tallystick_node.console.context.reading import Root
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import JsonValue, KeyedRows, Pages, Tone, muted, search_field, tag
+from tallystick_node.console.widgets import JsonValue, KeyedRows, Pages, Tone, muted, search_field, tag, text
 
 _Show = Callable[[JSON], None]
 _NOUNS: Final = {"map": "key", "list": "item", "text": "character", "set": "element", "board": "task"}

@@ -9,13 +9,12 @@ from nicegui import ui
 from tallystick import Consistency
 from tallystick.contexts import Edit, Overlap, StoredContext, Version
 from tallystick_node.console import formats, limits
-from tallystick_node.console import widgets as text
 from tallystick_node.console.clients import first_items
 from tallystick_node.console.context import wording
 from tallystick_node.console.context.authors import byline, edit_time
 from tallystick_node.console.context.reading import Head, Numbering, read_overlaps, read_updates
 from tallystick_node.console.view import View
-from tallystick_node.console.widgets import KeyedRows, card, muted, paged_rows
+from tallystick_node.console.widgets import KeyedRows, card, muted, paged_rows, text
 
 
 class HistoryCard:

@@ -13,14 +13,12 @@ from tallystick import NotFound
 from tallystick.contexts import Present, StoredContext
 from tallystick.history import StateChange, diff
 from tallystick_node.console import formats, limits
-from tallystick_node.console import widgets as difference
-from tallystick_node.console import widgets as text
 from tallystick_node.console.context import wording
 from tallystick_node.console.context.document import Document
 from tallystick_node.console.context.history import HistoryCard, OverlapsCard, VersionsCard
 from tallystick_node.console.context.reading import Head, Numbering, Root, numbered, read_head, read_roots
 from tallystick_node.console.view import Job, View
-from tallystick_node.console.widgets import Notice, card, heading, muted, paged_rows, title
+from tallystick_node.console.widgets import Notice, card, difference, heading, muted, paged_rows, text, title
 
 _CONTENT: Final = "Content"
 _UPDATE: Final = "Its change"
