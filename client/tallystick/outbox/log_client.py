@@ -62,7 +62,7 @@ class LogClient:
         on_fork: Callable[[Agent], LogClient],
     ) -> None:
         self.agent = agent
-        self.outside = calls.runtime
+        self.runtime = calls.runtime
         self.store_keys = calls.store_keys
         self._calls = calls
         self._ref = ref

@@ -259,7 +259,7 @@ class Outbox:
             self._majority_lost()
 
     def _add(self, made: tuple[Mutation, ...]) -> Coroutine[object, object, int]:
-        return self._entries.add(made, self._log.outside.new_key(), made_offline=not self.is_online)
+        return self._entries.add(made, self._log.runtime.new_key(), made_offline=not self.is_online)
 
     async def _choose_offline(self) -> None:
         await self._entries.run(lambda: self._entries.file.set_offline(offline=True))
@@ -425,7 +425,7 @@ class Outbox:
                 except _OUT_OF_REACH:
                     self._majority_lost()
                     attempt += 1
-                    await asyncio.sleep(wait_s(attempt, self._log.outside.rng))
+                    await asyncio.sleep(wait_s(attempt, self._log.runtime.rng))
                 except TallystickError:
                     break  # damaged file or log, or no access: the next append or reconciliation raises it
 

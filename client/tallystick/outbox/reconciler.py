@@ -418,7 +418,7 @@ class Reconciler:
             except Compacted as gone:  # it may have been applied, so it must not be sent again
                 refused = gone
             if not seq:
-                await self._store_entries([replace(first, attempt=b"", key=log.outside.new_key())])
+                await self._store_entries([replace(first, attempt=b"", key=log.runtime.new_key())])
                 return refused
         done = committed_entries(batch, seq, fate, log.agent.branch if fate is Fate.BRANCHED else "")
         try:

@@ -254,7 +254,7 @@ class _FlakyCalls(Calls):
     def _give_up(self, request: object, retry: Retry, error: TallystickError, *, applied: bool) -> NoReturn:
         """Raise the error that the client raises if its last attempt fails in this way."""
         try:
-            retry.after(Failure(error, maybe_applied=isinstance(error, Undecided), stops=True), self.outside.clock())
+            retry.after(Failure(error, maybe_applied=isinstance(error, Undecided), stops=True), self.runtime.clock())
         except TallystickError as final:
             self.injected.append(Injected(_call_of(request), _agent_of(request), final, applied))
             raise

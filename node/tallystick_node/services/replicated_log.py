@@ -166,7 +166,7 @@ class ReplicatedLog:
             Refused: the command breaks a rule, or the state machine refused it.
             Unavailable, Undecided: as `propose`; or `BEHIND`, a member has an older version than the command needs.
         """
-        if self._replica.version < NEWEST_VERSION:
+        if self.version < NEWEST_VERSION:
             await self.wait_version(required_version(command), what, timeout_s)
         (outcome,) = await self.propose(_encode(command, key), timeout_s)
         return unwrap_outcome(outcome, expected)
@@ -181,7 +181,7 @@ class ReplicatedLog:
         Raises:
             Unavailable, Undecided: as `submit`.
         """
-        if commands and self._replica.version < NEWEST_VERSION:
+        if commands and self.version < NEWEST_VERSION:
             await self.wait_version(max(required_version(command) for command, _ in commands), "this call", timeout_s)
         encoded = [_encode_or_refuse(command, key) for command, key in commands]
         outcomes: list[Outcome] = []

@@ -23,6 +23,7 @@ from tallystick_node.services.replicated_log import Consistency, ReadOptions, Re
 from tallystick_node.services.schema_checks import ATTEMPTS, RequestedAppend, SchemaChecks
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import Head
+from tallystick_node.versions import NEWEST_VERSION
 from tests.unit.storage.state.helpers import START_MS, apply_each, target
 
 AT_MOST_10 = b'{"properties":{"n":{"maximum":10}}}'
@@ -33,6 +34,8 @@ EVENTS = Subject(SubjectKind.EVENT, "seen")
 
 class Decided(ReplicatedLog):
     """Decides at once what is proposed. `between`: what happens before; `behind`: what this node has yet to apply."""
+
+    version = NEWEST_VERSION
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pycrdt
@@ -22,6 +23,7 @@ from tallystick_node.feed.feed import Feed
 from tallystick_node.services.applier import EntryApplier, Outcomes
 from tallystick_node.services.replicated_log import Consistency, ReadOptions, ReplicatedLog
 from tallystick_node.storage.state.database import Database
+from tallystick_node.versions import NEWEST_VERSION
 
 GUID = bytes(range(16))
 OTHER = bytes(range(16, 32))
@@ -79,7 +81,8 @@ class Stage:
         self.runner = AgreeingRunner()
         self.machine = EntryApplier(self.database, Feed(self.database.reads))
         self.runner.machine = self.machine
-        access = ReplicatedLog(cast("Runner[Outcomes]", self.runner), None, self.machine, None, lambda error: None)
+        replica = SimpleNamespace(version=NEWEST_VERSION)
+        access = ReplicatedLog(cast("Runner[Outcomes]", self.runner), replica, self.machine, None, lambda error: None)
         self.contexts = ContextRegistry(access, self.database.reads.contexts, lambda: 1000)
         self.machine.listeners.append(self.contexts)
 
