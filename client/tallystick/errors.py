@@ -74,6 +74,10 @@ class Reason(enum.StrEnum):
     QUESTION_NOT_FOUND = "QUESTION_NOT_FOUND"
     QUESTION_EXISTS = "QUESTION_EXISTS"
     QUESTION_ANSWERED = "QUESTION_ANSWERED"
+    RUN_NOT_FOUND = "RUN_NOT_FOUND"
+    RUN_CONFLICT = "RUN_CONFLICT"
+    RUN_CIRCLE = "RUN_CIRCLE"
+    AGENT_BUSY = "AGENT_BUSY"
     SCHEMA_NOT_FOUND = "SCHEMA_NOT_FOUND"
     SCHEMA_CONFLICT = "SCHEMA_CONFLICT"
     STATE_VERSION = "STATE_VERSION"
@@ -103,6 +107,8 @@ class Reason(enum.StrEnum):
     CONTEXT_QUOTA = "CONTEXT_QUOTA"
     WRITERS_QUOTA = "WRITERS_QUOTA"
     LEASE_QUOTA = "LEASE_QUOTA"
+    RUN_QUOTA = "RUN_QUOTA"
+    INBOX_QUOTA = "INBOX_QUOTA"
     PAYLOAD_QUOTA = "PAYLOAD_QUOTA"
     SCHEMA_QUOTA = "SCHEMA_QUOTA"
     CONNECTION_QUOTA = "CONNECTION_QUOTA"
@@ -421,6 +427,18 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     Reason.QUESTION_EXISTS: ErrorRule(
         AlreadyExists, StatusCode.ALREADY_EXISTS, "Choose another id, or withdraw the other question."
     ),
+    Reason.RUN_NOT_FOUND: ErrorRule(
+        NotFound, StatusCode.NOT_FOUND, "Check the agent and the id; `tallystick run list` lists the runs."
+    ),
+    Reason.RUN_CONFLICT: ErrorRule(
+        Conflict, StatusCode.ABORTED, "Read the status of the run; `tallystick run show` prints it."
+    ),
+    Reason.RUN_CIRCLE: ErrorRule(
+        Conflict, StatusCode.ABORTED, "Start the other run on another agent, or return without waiting for its result."
+    ),
+    Reason.AGENT_BUSY: ErrorRule(
+        Conflict, StatusCode.ABORTED, "Wait for that run, or start this one with another `if_busy`."
+    ),
     Reason.QUESTION_ANSWERED: ErrorRule(
         Conflict, StatusCode.ABORTED, "Do not retry: each question is answered once, and the first answer counts."
     ),
@@ -518,6 +536,12 @@ REASONS: Final[Mapping[Reason, ErrorRule]] = {
     ),
     Reason.WRITERS_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Compact the context: the new epoch starts without writer ids."
+    ),
+    Reason.RUN_QUOTA: ErrorRule(
+        QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Spread the work over more runs or more agents."
+    ),
+    Reason.INBOX_QUOTA: ErrorRule(
+        QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Send again once a run of the agent has received some messages."
     ),
     Reason.LEASE_QUOTA: ErrorRule(
         QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "Release leases that are not needed, or wait until some expire."

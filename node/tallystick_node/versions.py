@@ -57,6 +57,8 @@ class Since(enum.IntEnum):
     """Nodes trim contexts, show the late edits that they kept aside, and take keys for versions and compactions."""
     EXACT_CONVERSION = 7
     """Nodes hand back or keep aside the late updates that they cannot convert exactly."""
+    WORKFLOWS = 7
+    """Runs, inboxes and schedules, the format 5 of the state database that has them, and the right `send`."""
 
 
 NEWEST_VERSION: Final = int(max(Since))

@@ -43,6 +43,7 @@ class Right(enum.StrEnum):
     DELETE = "delete"
     MANAGE = "manage"
     ANSWER = "answer"
+    SEND = "send"
     STATUS = "status"
     OPERATE = "operate"
     BACKUP = "backup"

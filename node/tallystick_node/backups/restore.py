@@ -63,6 +63,7 @@ from tallystick_node.storage.state.install import NEXT_NAME, STATE_NAME, finish_
 from tallystick_node.storage.state.leases import highest_epoch, save_epoch_floor
 from tallystick_node.storage.state.sql_schema import open_sql
 from tallystick_node.storage.state.verify import verify
+from tallystick_node.storage.state.workflows import pause_workflows
 from tallystick_node.versions import NEWEST_VERSION
 
 JOURNAL_NAME: Final = "journal"
@@ -300,6 +301,7 @@ def _prepare(
 def _raise_epochs(path: Path, time_unix_ms: int) -> None:
     with closing(open_sql(path, busy_timeout_s=0)) as sql:
         save_epoch_floor(sql, max(min(time_unix_ms, _LAST_UNIX_MS) * 1000, highest_epoch(sql) + _EPOCHS_BEYOND))
+        pause_workflows(sql)
 
 
 def _new_members(members: Members, old: Members, restore_id: RestoreId) -> Members:

@@ -93,6 +93,8 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str], file: Path
         watch_history_events=values.required(settings.WATCH_HISTORY_EVENTS),
         max_concurrent_calls=values.required(settings.MAX_CONCURRENT_CALLS),
         payload_grace_s=values.required(settings.PAYLOAD_GRACE_S),
+        runs_kept_s=values.required(settings.RUNS_KEPT_S),
+        run_output_kept_s=values.required(settings.RUN_OUTPUT_KEPT_S),
         archives=values.required(settings.ARCHIVES),
         retention_every_s=values.required(settings.RETENTION_EVERY_S),
         log_level=values.required(settings.LOG_LEVEL),

@@ -170,6 +170,10 @@ RETENTION_EVERY_S = Setting("retention_every_s", seconds(0.1, 7 * 86400), _C.ret
                             "Interval between retention runs on the leader.", "SECONDS")
 PAYLOAD_GRACE_S = Setting("payload_grace_s", seconds(1, 10 * 366 * 86400), _C.payload_grace_s,
                           "Time before a payload without references is deleted.", "SECONDS")
+RUNS_KEPT_S = Setting("runs_kept_s", seconds(1, 10 * 366 * 86400), _C.runs_kept_s,
+                      "Time for which an ended run and its id, and the key of a taken message, are kept.", "SECONDS")
+RUN_OUTPUT_KEPT_S = Setting("run_output_kept_s", seconds(1, 10 * 366 * 86400), _C.run_output_kept_s,
+                            "Time for which the output of an ended run is kept.", "SECONDS")
 LOG_LEVEL = Setting("log_level", choice("debug", "info", "warning", "error"), _C.log_level,
                     "Minimum log level: debug, info, warning or error.", "LEVEL")
 LOG_FORMAT = Setting("log_format", choice("json", "text"), _C.log_format,
@@ -188,7 +192,7 @@ SETTINGS: Final[tuple[AnySetting, ...]] = (
     AUDIT, AUDIT_FOLDER, AUDIT_KEPT_BYTES, HARDEN_PROCESS, ENCRYPTION_KEY, ENCRYPTION_OLD_KEY, RECOVERY_KEY,
     REQUIRE_ENCRYPTION, ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S, HEARTBEAT_S, READ_LEASE, LOCAL_READS_MAX_AGE_S,
     JOURNAL_SEGMENT_BYTES, JOURNAL_KEPT_BYTES,
-    DISK_RESERVE_BYTES, WATCH_HISTORY_EVENTS, MAX_CONCURRENT_CALLS, PAYLOAD_GRACE_S,
+    DISK_RESERVE_BYTES, WATCH_HISTORY_EVENTS, MAX_CONCURRENT_CALLS, PAYLOAD_GRACE_S, RUNS_KEPT_S, RUN_OUTPUT_KEPT_S,
     ARCHIVES, RETENTION_EVERY_S, LOG_LEVEL, LOG_FORMAT, OTLP_ENDPOINT,
 )
 # fmt: on

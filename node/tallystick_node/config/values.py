@@ -124,6 +124,8 @@ class NodeConfig:
     watch_history_events: int = 1_000_000
     max_concurrent_calls: int = 1000
     payload_grace_s: float = 24 * 3600.0
+    runs_kept_s: float = 30 * 24 * 3600.0
+    run_output_kept_s: float = 24 * 3600.0
     archives: tuple[ArchiveSetting, ...] = ()
     retention_every_s: float = 900.0
     log_level: str = "info"

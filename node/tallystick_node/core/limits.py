@@ -252,3 +252,54 @@ PAGE_ITEMS: Final = 1000
 PAGE_BYTES: Final = 3 * 1024 * 1024
 """Content of one page of a list; a page has at least one item. With the names and hashes of its items it stays below
 the 4 MiB that gRPC clients accept by default."""
+
+QUEUED_RUNS: Final = 1000
+"""Runs of one agent that have not ended."""
+
+RUN_VALUE_BYTES: Final = 512 * 1024
+"""Size of a message, and of arguments or a result in a request. The client stores those above 256 KiB as payloads."""
+
+RUN_LABEL_BYTES: Final = 200
+"""Length of the id of a run, the key of a message, and the name of a workflow, a schedule or a usage figure."""
+
+RUN_NUMBER_MAX: Final = 2**53
+"""Times in milliseconds and counts in the requests of workflows."""
+
+RUN_CALLS: Final = 10_000
+"""Things that a run waits for at once."""
+
+RUNS_CLAIMED: Final = 100
+"""Runs that one request claims."""
+
+WORKFLOWS: Final = 200
+"""Workflows of one worker."""
+
+INBOX_MESSAGES: Final = 1000
+"""Messages in the inbox of one agent that no run has taken."""
+
+SCHEDULES: Final = 100
+"""Schedules of one agent."""
+
+CRON_BYTES: Final = 200
+"""Length of the cron text and of the time zone of a schedule."""
+
+RUN_OUTPUT_BYTES: Final = 32 * 1024 * 1024
+"""Size of the output of one run. Clients refuse more, and nodes drop what exceeds twice as much."""
+
+OUTPUT_EVENT_OVERHEAD_BYTES: Final = 128
+"""What each event of a run's output counts beside its value."""
+
+OUTPUT_BATCHES: Final = 200
+"""Runs whose output is in one request."""
+
+USAGE_NAMES: Final = 32
+"""Different figures in the usage of one run. Further ones are left out of its sums."""
+
+USAGE_ANCESTORS: Final = 32
+"""Runs above a run to whose sums its usage is added."""
+
+CIRCLE_RUNS: Final = 10_000
+"""Runs that are followed to find out whether a run would wait for itself."""
+
+RUNS_REMOVED_AT_ONCE: Final = 100
+"""Ended runs, outputs and taken messages that one command removes."""

@@ -27,12 +27,12 @@ from tallystick_node.core.idempotency import (
 from tallystick_node.core.json_values import digest_json, format_pointer
 from tallystick_node.core.merges import record_merges
 from tallystick_node.core.operations import apply_operation, is_needless
-from tallystick_node.core.types import Applied, LogRecord, OperationKind, RememberedKey
+from tallystick_node.core.types import Applied, LogRecord, Mutation, OperationKind, RememberedKey
 
 if TYPE_CHECKING:
     from tallystick_node.core.leases import LeaseEvent
     from tallystick_node.core.state_machine import Tables
-    from tallystick_node.core.types import Idempotency, Mutation, Operation, Target
+    from tallystick_node.core.types import Idempotency, Operation, Target
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,6 +358,17 @@ def append_result(last: MutationEvent, mutations: int, *, replayed: bool = False
     """Return the result of an append of `mutations` mutations that ended with `last`."""
     first_seq = last.seq - mutations + 1
     return AppendResult(last.position, first_seq, last.seq, last.hash, last.time_unix_ms, replayed)
+
+
+def ensure_log(tables: Tables, target: Target, time_unix_ms: int, actor: str) -> Sequence[MutationEvent]:
+    """Create an agent unless it exists. Its first mutation changes nothing, so no schema or lease applies to it."""
+    if tables.log(target) is not None:
+        return ()
+    log, mutations, document = new_log(tables, target, None, time_unix_ms), (Mutation(b"", ()),), EditableState.empty()
+    events = chain_mutations(log, tables.position, time_unix_ms, actor, mutations)
+    tables.add_mutations(log.number, events)
+    tables.save_log(next_log_record(log, events[-1], mutations, document), document)
+    return events
 
 
 def _replay_append(command: Append, event: MutationEvent | CheckpointEvent, known: RememberedKey) -> AppendResult:

@@ -27,6 +27,7 @@ from tallystick_node.core.checkpoint_deletions import release_unused_payloads, r
 from tallystick_node.core.hashing import hash_log_event, hash_parts, pack_u64
 from tallystick_node.core.payloads import find_payload_ids
 from tallystick_node.core.types import Applied
+from tallystick_node.core.workflows.records import RunStatus
 
 if TYPE_CHECKING:
     from tallystick_node.core.logs import CheckpointEvent
@@ -460,6 +461,9 @@ def find_holds(tables: Tables, log: LogRecord) -> list[Hold]:
         checkpoint_seq = _resumed_checkpoint(tables, user) if lease is not None else None
         if lease is not None and checkpoint_seq is not None:
             found.append(Hold(HoldKind.LEASE, checkpoint_seq, lease.holder))
+    if tables.workflows.exist and not log.parent:  # A run reads the same states again in each execution.
+        begun = [run for run in tables.workflows.unended(log.target, limits.QUEUED_RUNS) if run.claims]
+        found += [Hold(HoldKind.LEASE, run.first_seq, f"run {run.id}") for run in begun]
     return sorted(found, key=lambda hold: (hold.seq, hold.kind, hold.detail))
 
 
@@ -517,8 +521,13 @@ def _remove_leftovers(tables: Tables, command: CompactLog, log: LogRecord, ancho
 
 def _remove_ended_runs(tables: Tables, log: LogRecord, upto: int) -> None:
     points = tables.retention.named(log, (log.fork_seq, upto))
+
+    def is_over(token: str) -> bool:
+        run = tables.workflows.run_with_token(token)
+        return tables.workflows.exist and (run is None or run.status in (RunStatus.DONE, RunStatus.CANCELLED))
+
     with closing(tables.steps.own_attempts(log.number, runs.PREFIX)) as attempts:
-        names = list(islice(runs.steps_of_ended_runs(attempts, upto, points), limits.COMPACTED_MUTATIONS))
+        names = list(islice(runs.steps_of_ended_runs(attempts, upto, points, is_over), limits.COMPACTED_MUTATIONS))
     tables.steps.remove(log.number, names)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
@@ -20,16 +20,21 @@ if TYPE_CHECKING:
 PREFIX: Final = "run::"
 
 _NAME: Final = re.compile(
-    PREFIX + r"(?P<identity>[0-9a-f]{16}):[0-9]{8}(?:(?P<end>\.ended)|:[^:]+:[0-9a-f]{16}:[0-9]+)"
+    PREFIX + r"(?P<identity>[0-9a-f]{16}):(?P<number>[0-9]{8})(?:(?P<end>\.ended)|:[^:]+:[0-9a-f]{16}:[0-9]+)"
 )
+_OF_WORKFLOW: Final = "00000000"
+"""Stands for the number in the steps of a workflow's run, whose identity is its token."""
 
 
-def steps_of_ended_runs(attempts: Iterable[StepRecord], anchor_seq: int, points: Sequence[int]) -> Iterator[str]:
+def steps_of_ended_runs(
+    attempts: Iterable[StepRecord], anchor_seq: int, points: Sequence[int], is_over: Callable[[str], bool]
+) -> Iterator[str]:
     """Yield the names of the steps that can be removed with the mutations up to `anchor_seq`.
 
     Args:
         attempts: sorted by name and attempt. So newer runs of a function come first, each with its end first.
         points: sorted seqs at which a branch begins, or can begin later.
+        is_over: returns whether the run of a workflow with a token can never be executed again.
     """
     identity, ended_seq = "", 0
     for name, group in groupby(attempts, key=lambda attempt: attempt.name):
@@ -42,7 +47,9 @@ def steps_of_ended_runs(attempts: Iterable[StepRecord], anchor_seq: int, points:
         first, last = records[0], records[-1]
         if max(last.begun_seq, last.ended_seq) > anchor_seq:
             continue
-        if ended_seq and bisect_left(points, first.begun_seq) >= bisect_left(points, ended_seq):
+        if (parts["number"] == _OF_WORKFLOW and is_over(identity)) or (
+            ended_seq and bisect_left(points, first.begun_seq) >= bisect_left(points, ended_seq)
+        ):
             yield name
         if parts["end"] and last.status.is_completed:
             ended_seq = last.ended_seq

@@ -37,6 +37,8 @@ from tallystick_node.core import (
 )
 from tallystick_node.core.hashing import pack_u64
 from tallystick_node.core.types import Applied, Refusal
+from tallystick_node.core.workflows import inbox, output, runs, schedules
+from tallystick_node.core.workflows.records import WorkflowEvent, WorkflowTables
 from tallystick_node.versions import Since
 
 if TYPE_CHECKING:
@@ -148,6 +150,20 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         ),
         _command(retention.PinCheckpoint, retention.pin_checkpoint),
         _command(schemas.RegisterSchema, schemas.register_schema),
+        _command(runs.StartRun, runs.start, Since.WORKFLOWS),
+        _command(runs.ClaimRuns, runs.claim, Since.WORKFLOWS),
+        _command(runs.SuspendRun, runs.suspend, Since.WORKFLOWS),
+        _command(runs.EndRun, runs.end, Since.WORKFLOWS),
+        _command(runs.CancelRun, runs.cancel, Since.WORKFLOWS),
+        _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),
+        _command(runs.ResumeRuns, runs.resume, Since.WORKFLOWS),
+        _command(runs.RemoveEndedRuns, runs.remove_ended, Since.WORKFLOWS),
+        _command(output.AddOutput, output.add, Since.WORKFLOWS),
+        _command(inbox.SendMessage, inbox.send, Since.WORKFLOWS),
+        _command(inbox.TakeMessage, inbox.take, Since.WORKFLOWS),
+        _command(schedules.SetSchedule, schedules.set_schedule, Since.WORKFLOWS),
+        _command(schedules.DeleteSchedule, schedules.delete, Since.WORKFLOWS),
+        _command(schedules.FireSchedule, schedules.fire, Since.WORKFLOWS),
     ]
 )
 """All commands. Each has a message of its name in `log.proto`, with the same fields (`encoding/commands.py`)."""
@@ -175,6 +191,7 @@ PlainEvent: TypeAlias = (
     | retention.RetentionEvent
     | schemas.SchemaEvent
     | access.AccessEvent
+    | WorkflowEvent
 )
 """Events that belong to no log. They repeat all names, so they can be read after what they name was deleted."""
 
@@ -219,6 +236,7 @@ EVENTS: Final[Mapping[type[Event], EventRow]] = {
     teams.TeamCheckpointDeletedEvent: EventRow(17, seq="taken", body=("namespace", "name")),
     checkpoint_deletions.CheckpointDeletedEvent: EventRow(18, body=("name", "taken")),
     access.AccessEvent: EventRow(20, raw="document"),
+    WorkflowEvent: EventRow(21),
 }
 """All events. The kind 9 was never used, and the database has 19 for what remains of a removed checkpoint."""
 
@@ -230,9 +248,10 @@ def apply(tables: Tables, command: Command) -> Applied:
             return Applied(access.OlderRules(tables.access.position))
         command = command.command
     try:
-        return COMMANDS[type(command)].decide(tables, command)
+        applied = COMMANDS[type(command)].decide(tables, command)
     except Refused as refused:
         return Applied(Refusal(refused.reason, refused.message, refused.metadata))
+    return runs.follow(tables, applied, command.time_unix_ms) if tables.workflows.exist else applied
 
 
 def extend_digest(digest: bytes, index: int, applied: Iterable[Applied]) -> bytes:
@@ -307,6 +326,9 @@ class Tables(Protocol):
 
     @property
     def erasures(self) -> ErasureTables: ...
+
+    @property
+    def workflows(self) -> WorkflowTables: ...
 
     def add_event(self, event: PlainEvent) -> None:
         """Add an event that belongs to no log, at the next position."""

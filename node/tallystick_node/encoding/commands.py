@@ -36,6 +36,10 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn, S
 from tallystick_node.core.teams import ContextCursor, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import Idempotency, Target
+from tallystick_node.core.workflows.inbox import TakeMessage
+from tallystick_node.core.workflows.output import AddOutput
+from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
+from tallystick_node.core.workflows.runs import EndRun, IfBusy, StartRun
 from tallystick_node.encoding.errors import Malformed, UnsupportedFormat
 from tallystick_node.encoding.mutations import (
     admit_observed,
@@ -436,6 +440,18 @@ _OWN_FORMATS: Final[Mapping[type[Unchecked], _Format]] = {
             "compatibility": Compatibility,
         },
         omit=("of", "name"),
+    ),
+    StartRun: _by_names(StartRun, decode={"if_busy": IfBusy}),
+    EndRun: _by_names(EndRun, decode={"status": RunStatus}),
+    AddOutput: _by_names(
+        AddOutput,
+        encode={"events": Fields()(OutputEvent, log_pb2.OutputEvent)},
+        decode={"events": Fields()(log_pb2.OutputEvent, OutputEvent, kind=OutputKind)},
+    ),
+    TakeMessage: _by_names(
+        TakeMessage,
+        encode={"begun": "begun.raw", "ended": "ended.raw"},
+        decode={"begun": decode_mutation, "ended": decode_mutation},
     ),
     TakeTeamCheckpoint: _by_names(
         TakeTeamCheckpoint,

@@ -24,6 +24,7 @@ from tallystick_node.core.retention import RetentionEvent
 from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent
+from tallystick_node.core.workflows.records import WorkflowEvent
 from tallystick_node.storage.state.events import event_bytes
 
 MARK_AFTER_EVENTS: Final = 10_000
@@ -43,7 +44,7 @@ _EVENT_OVERHEAD_BYTES: Final = 256  # estimated size of names, hashes and number
 _NAMESPACE_EVENTS: Final = (ContextEvent, TeamCheckpointEvent, TeamCheckpointDeletedEvent, RetentionEvent, SchemaEvent)
 """Events of no single agent, which only a watch of the entire namespace gets."""
 
-_UNWATCHED_EVENTS: Final = (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent, AccessEvent)
+_UNWATCHED_EVENTS: Final = (WriterIdsEvent, PayloadEvent, PayloadsCollectedEvent, AccessEvent, WorkflowEvent)
 
 _Waiter: TypeAlias = "asyncio.Future[int]"
 

@@ -31,6 +31,7 @@ from tallystick_node.api.schemas import SchemaServicer
 from tallystick_node.api.server import ClientServer
 from tallystick_node.api.steps import StepServicer
 from tallystick_node.api.teams import TeamServicer
+from tallystick_node.api.workflows import WorkflowServicer
 from tallystick_node.backups.create import Backups, Sources
 from tallystick_node.backups.limits import BACKUP_STALL_S, BACKUPS_AT_ONCE
 from tallystick_node.config.values import NodeConfig
@@ -72,6 +73,7 @@ from tallystick_node.services.retention.archive.writer import ArchiveWriter, ope
 from tallystick_node.services.retention.log_reader import LogReader
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.schema_checks import SchemaChecks
+from tallystick_node.services.workflows import RunRemovalTask, WorkflowChanges
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
@@ -113,7 +115,7 @@ class NodeParts:
         self._build_guard()
         self._build_tasks()
         self._build_links(on_removed)
-        self._applier.listeners.extend((self.erased_files, self._registry))
+        self._applier.listeners.extend((self.erased_files, self._registry, self.workflow_changes))
         self._applier.lease_listeners.append(self.lease_expiry)
         self._build_snapshots()
         self.auto_join = AutoJoin(
@@ -174,6 +176,10 @@ class NodeParts:
         config, log, reads, replica = self._config, self._log, self.database.reads, self.replica
         self.lease_expiry = LeaseExpiryTask(log, reads.leases, self._host.clock)
         self.payload_collection = PayloadCollectionTask(log, reads.payloads, config.payload_grace_s)
+        self.workflow_changes = WorkflowChanges(reads.workflows)
+        self.run_removal = RunRemovalTask(
+            log, reads.workflows, self.workflow_changes, config.runs_kept_s, config.run_output_kept_s
+        )
         self.erased_files = ErasedFiles(
             self.database,
             self._data.journal,
@@ -324,6 +330,7 @@ class NodeParts:
             self.maintenance,
             ErasureServicer(log, reads, headers, self.replica, self.erased_files, self._config, self._host.files),
             ReadServicer(log, reads, headers),
+            WorkflowServicer(log, reads, headers, self.workflow_changes),
         ]
         return ClientServer(self._host, servicers, self._config.max_concurrent_calls, self.guard, self._interceptors)
 

@@ -130,6 +130,7 @@ class Node:
                     tasks.create_task(self._parts.contexts.run(), name="sharing"),
                     tasks.create_task(self._parts.lease_expiry.run(), name="leases"),
                     tasks.create_task(self._parts.payload_collection.run(), name="payloads"),
+                    tasks.create_task(self._parts.run_removal.run(), name="runs"),
                     tasks.create_task(self._parts.retention_task.run(), name="retention"),
                     tasks.create_task(self._sync_state_regularly(), name="checkpoints"),
                     tasks.create_task(self._check_regularly(), name="look around"),
@@ -216,6 +217,7 @@ class Node:
 
     async def _close_clients(self) -> None:
         self._parts.feed.close()
+        self._parts.workflow_changes.close()
         self._parts.contexts.stop_streams()
         await self._stop_web()
         await self._parts.clients.stop(_GRACE_S)

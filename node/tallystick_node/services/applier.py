@@ -15,6 +15,7 @@ from tallystick_node.consensus.limits import APPLY_BATCH_BYTES, APPLY_BATCH_ENTR
 from tallystick_node.core.leases import LeaseRecord, LeaseResult
 from tallystick_node.core.state_machine import Command, Event, Outcome
 from tallystick_node.core.types import Applied, LogRecord
+from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.commands import decode_commands
 from tallystick_node.feed.feed import Feed
 from tallystick_node.storage.errors import DiskFailedError
@@ -158,8 +159,13 @@ class EntryApplier:
             raise
 
     def _report_leases(self, applied: Sequence[Sequence[Applied]]) -> None:
-        outcomes = (result.outcome for results in applied for result in results)
-        if records := [outcome.record for outcome in outcomes if isinstance(outcome, LeaseResult)]:
+        records: list[LeaseRecord] = []
+        for outcome in [result.outcome for results in applied for result in results]:
+            if isinstance(outcome, LeaseResult):
+                records.append(outcome.record)
+            elif isinstance(outcome, RunsResult):  # Claiming a run acquires a lease, and ending it releases that.
+                records += filter(None, [self._database.reads.leases.lease(run.target) for run in outcome.runs])
+        if records:
             for listener in self.lease_listeners:
                 listener.on_leases_changed(records)
 

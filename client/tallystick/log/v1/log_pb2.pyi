@@ -192,6 +192,20 @@ class Command(_message.Message):
     COPY_AGENT_FIELD_NUMBER: _builtins.int
     SET_ACCESS_FIELD_NUMBER: _builtins.int
     ERASE_AGENT_FIELD_NUMBER: _builtins.int
+    START_RUN_FIELD_NUMBER: _builtins.int
+    CLAIM_RUNS_FIELD_NUMBER: _builtins.int
+    SUSPEND_RUN_FIELD_NUMBER: _builtins.int
+    END_RUN_FIELD_NUMBER: _builtins.int
+    CANCEL_RUN_FIELD_NUMBER: _builtins.int
+    RETRY_RUN_FIELD_NUMBER: _builtins.int
+    RESUME_RUNS_FIELD_NUMBER: _builtins.int
+    REMOVE_ENDED_RUNS_FIELD_NUMBER: _builtins.int
+    ADD_OUTPUT_FIELD_NUMBER: _builtins.int
+    SEND_MESSAGE_FIELD_NUMBER: _builtins.int
+    TAKE_MESSAGE_FIELD_NUMBER: _builtins.int
+    SET_SCHEDULE_FIELD_NUMBER: _builtins.int
+    DELETE_SCHEDULE_FIELD_NUMBER: _builtins.int
+    FIRE_SCHEDULE_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     time_unix_ms: _builtins.int
     """cluster time of the proposal"""
@@ -272,6 +286,34 @@ class Command(_message.Message):
     def set_access(self) -> Global___SetAccess: ...
     @_builtins.property
     def erase_agent(self) -> Global___EraseAgent: ...
+    @_builtins.property
+    def start_run(self) -> Global___StartRun: ...
+    @_builtins.property
+    def claim_runs(self) -> Global___ClaimRuns: ...
+    @_builtins.property
+    def suspend_run(self) -> Global___SuspendRun: ...
+    @_builtins.property
+    def end_run(self) -> Global___EndRun: ...
+    @_builtins.property
+    def cancel_run(self) -> Global___CancelRun: ...
+    @_builtins.property
+    def retry_run(self) -> Global___RetryRun: ...
+    @_builtins.property
+    def resume_runs(self) -> Global___ResumeRuns: ...
+    @_builtins.property
+    def remove_ended_runs(self) -> Global___RemoveEndedRuns: ...
+    @_builtins.property
+    def add_output(self) -> Global___AddOutput: ...
+    @_builtins.property
+    def send_message(self) -> Global___SendMessage: ...
+    @_builtins.property
+    def take_message(self) -> Global___TakeMessage: ...
+    @_builtins.property
+    def set_schedule(self) -> Global___SetSchedule: ...
+    @_builtins.property
+    def delete_schedule(self) -> Global___DeleteSchedule: ...
+    @_builtins.property
+    def fire_schedule(self) -> Global___FireSchedule: ...
     def __init__(
         self,
         *,
@@ -312,15 +354,29 @@ class Command(_message.Message):
         copy_agent: Global___CopyAgent | None = ...,
         set_access: Global___SetAccess | None = ...,
         erase_agent: Global___EraseAgent | None = ...,
+        start_run: Global___StartRun | None = ...,
+        claim_runs: Global___ClaimRuns | None = ...,
+        suspend_run: Global___SuspendRun | None = ...,
+        end_run: Global___EndRun | None = ...,
+        cancel_run: Global___CancelRun | None = ...,
+        retry_run: Global___RetryRun | None = ...,
+        resume_runs: Global___ResumeRuns | None = ...,
+        remove_ended_runs: Global___RemoveEndedRuns | None = ...,
+        add_output: Global___AddOutput | None = ...,
+        send_message: Global___SendMessage | None = ...,
+        take_message: Global___TakeMessage | None = ...,
+        set_schedule: Global___SetSchedule | None = ...,
+        delete_schedule: Global___DeleteSchedule | None = ...,
+        fire_schedule: Global___FireSchedule | None = ...,
         access: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_access", b"set_access", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "set_access", b"set_access", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "transact", b"transact"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "checkpoint", b"checkpoint", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_team_checkpoint", b"delete_team_checkpoint", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "save_version", b"save_version", "seal_context", b"seal_context", "set_access", b"set_access", "set_retention", b"set_retention", "start_epoch", b"start_epoch", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_access", b"_access", "access", b"access", "acquire_lease", b"acquire_lease", "add_output", b"add_output", "allocate_writers", b"allocate_writers", "append", b"append", "batch", b"batch", "begin_step", b"begin_step", "begin_turn", b"begin_turn", "body", b"body", "cancel_run", b"cancel_run", "checkpoint", b"checkpoint", "claim_runs", b"claim_runs", "collect_payloads", b"collect_payloads", "compact_log", b"compact_log", "copy_agent", b"copy_agent", "create_context", b"create_context", "delete_agent", b"delete_agent", "delete_agents", b"delete_agents", "delete_branch", b"delete_branch", "delete_checkpoints", b"delete_checkpoints", "delete_context", b"delete_context", "delete_schedule", b"delete_schedule", "delete_team_checkpoint", b"delete_team_checkpoint", "end_run", b"end_run", "end_step", b"end_step", "end_turn", b"end_turn", "erase_agent", b"erase_agent", "expire_lease", b"expire_lease", "extend_context_schema", b"extend_context_schema", "fire_schedule", b"fire_schedule", "fork", b"fork", "pin_checkpoint", b"pin_checkpoint", "put_chunks", b"put_chunks", "put_payload", b"put_payload", "register_schema", b"register_schema", "release_lease", b"release_lease", "remove_ended_runs", b"remove_ended_runs", "renew_lease", b"renew_lease", "resume_runs", b"resume_runs", "retry_run", b"retry_run", "save_version", b"save_version", "seal_context", b"seal_context", "send_message", b"send_message", "set_access", b"set_access", "set_retention", b"set_retention", "set_schedule", b"set_schedule", "start_epoch", b"start_epoch", "start_run", b"start_run", "suspend_run", b"suspend_run", "take_message", b"take_message", "take_team_checkpoint", b"take_team_checkpoint", "time_unix_ms", b"time_unix_ms", "transact", b"transact"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__access: _TypeAlias = _typing.Literal["access"]  # noqa: Y015
     _WhichOneofArgType__access: _TypeAlias = _typing.Literal["_access", b"_access"]  # noqa: Y015
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["append", "checkpoint", "delete_agent", "batch", "create_context", "delete_context", "allocate_writers", "seal_context", "start_epoch", "save_version", "acquire_lease", "renew_lease", "release_lease", "expire_lease", "fork", "delete_branch", "begin_step", "end_step", "transact", "begin_turn", "end_turn", "take_team_checkpoint", "put_chunks", "put_payload", "collect_payloads", "register_schema", "set_retention", "compact_log", "pin_checkpoint", "delete_team_checkpoint", "extend_context_schema", "delete_agents", "delete_checkpoints", "copy_agent", "set_access", "erase_agent", "start_run", "claim_runs", "suspend_run", "end_run", "cancel_run", "retry_run", "resume_runs", "remove_ended_runs", "add_output", "send_message", "take_message", "set_schedule", "delete_schedule", "fire_schedule"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__access) -> _WhichOneofReturnType__access | None: ...
@@ -1944,3 +2000,501 @@ class EraseAgent(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___EraseAgent: _TypeAlias = EraseAgent  # noqa: Y015
+
+@_typing.final
+class StartRun(_message.Message):
+    """Workflows. These commands need version 7. The classes of the same names in `core/workflows/` describe their fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    WORKFLOW_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    IF_BUSY_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    workflow: _builtins.str
+    arguments: _builtins.bytes
+    at_unix_ms: _builtins.int
+    timeout_ms: _builtins.int
+    if_busy: _builtins.int
+    parent: _builtins.int
+    continues: _builtins.bool
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        id: _builtins.str = ...,
+        workflow: _builtins.str = ...,
+        arguments: _builtins.bytes = ...,
+        at_unix_ms: _builtins.int = ...,
+        timeout_ms: _builtins.int = ...,
+        if_busy: _builtins.int = ...,
+        parent: _builtins.int = ...,
+        continues: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "id", b"id", "if_busy", b"if_busy", "parent", b"parent", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartRun: _TypeAlias = StartRun  # noqa: Y015
+
+@_typing.final
+class ClaimRuns(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    WORKFLOWS_FIELD_NUMBER: _builtins.int
+    MAX_RECOVERIES_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    AGENT_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    prefix: _builtins.str
+    agent: _builtins.str
+    holder: _builtins.str
+    claim: _builtins.str
+    ttl_ms: _builtins.int
+    limit: _builtins.int
+    actor: _builtins.str
+    @_builtins.property
+    def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def max_recoveries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        workflows: _abc.Iterable[_builtins.str] | None = ...,
+        max_recoveries: _abc.Iterable[_builtins.int] | None = ...,
+        prefix: _builtins.str = ...,
+        agent: _builtins.str = ...,
+        holder: _builtins.str = ...,
+        claim: _builtins.str = ...,
+        ttl_ms: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "limit", b"limit", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimRuns: _TypeAlias = ClaimRuns  # noqa: Y015
+
+@_typing.final
+class SuspendRun(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    WAKE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    WANTS_MESSAGE_FIELD_NUMBER: _builtins.int
+    QUESTIONS_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    KNOWS_CANCEL_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    epoch: _builtins.int
+    wake_unix_ms: _builtins.int
+    wants_message: _builtins.bool
+    knows_cancel: _builtins.bool
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def questions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def runs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        number: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        wake_unix_ms: _builtins.int = ...,
+        wants_message: _builtins.bool = ...,
+        questions: _abc.Iterable[_builtins.str] | None = ...,
+        runs: _abc.Iterable[_builtins.int] | None = ...,
+        knows_cancel: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "knows_cancel", b"knows_cancel", "number", b"number", "questions", b"questions", "runs", b"runs", "target", b"target", "wake_unix_ms", b"wake_unix_ms", "wants_message", b"wants_message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SuspendRun: _TypeAlias = SuspendRun  # noqa: Y015
+
+@_typing.final
+class EndRun(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    READ_SEQ_FIELD_NUMBER: _builtins.int
+    UNSEEN_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    epoch: _builtins.int
+    status: _builtins.int
+    result: _builtins.bytes
+    read_seq: _builtins.int
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def unseen(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        number: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        status: _builtins.int = ...,
+        result: _builtins.bytes = ...,
+        read_seq: _builtins.int = ...,
+        unseen: _abc.Iterable[_builtins.str] | None = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "number", b"number", "read_seq", b"read_seq", "result", b"result", "status", b"status", "target", b"target", "unseen", b"unseen"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndRun: _TypeAlias = EndRun  # noqa: Y015
+
+@_typing.final
+class CancelRun(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    IS_FORCED_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    is_forced: _builtins.bool
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        id: _builtins.str = ...,
+        is_forced: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "id", b"id", "is_forced", b"is_forced", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelRun: _TypeAlias = CancelRun  # noqa: Y015
+
+@_typing.final
+class RetryRun(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    RETRIES_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    retries: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        id: _builtins.str = ...,
+        retries: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "retries", b"retries", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetryRun: _TypeAlias = RetryRun  # noqa: Y015
+
+@_typing.final
+class ResumeRuns(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResumeRuns: _TypeAlias = ResumeRuns  # noqa: Y015
+
+@_typing.final
+class RemoveEndedRuns(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNS_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    OUTPUT_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    runs_before_unix_ms: _builtins.int
+    output_before_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        runs_before_unix_ms: _builtins.int = ...,
+        output_before_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["output_before_unix_ms", b"output_before_unix_ms", "runs_before_unix_ms", b"runs_before_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveEndedRuns: _TypeAlias = RemoveEndedRuns  # noqa: Y015
+
+@_typing.final
+class AddOutput(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    epoch: _builtins.int
+    batch: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___OutputEvent]: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        number: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        batch: _builtins.int = ...,
+        events: _abc.Iterable[Global___OutputEvent] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "epoch", b"epoch", "events", b"events", "number", b"number", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddOutput: _TypeAlias = AddOutput  # noqa: Y015
+
+@_typing.final
+class OutputEvent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.int
+    step: _builtins.str
+    attempt: _builtins.int
+    value: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        kind: _builtins.int = ...,
+        step: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "kind", b"kind", "step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OutputEvent: _TypeAlias = OutputEvent  # noqa: Y015
+
+@_typing.final
+class SendMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    value: _builtins.bytes
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        key: _builtins.str = ...,
+        value: _builtins.bytes = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "key", b"key", "target", b"target", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SendMessage: _TypeAlias = SendMessage  # noqa: Y015
+
+@_typing.final
+class TakeMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    BEGUN_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    number: _builtins.int
+    name: _builtins.str
+    begun: _builtins.bytes
+    ended: _builtins.bytes
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        epoch: _builtins.int = ...,
+        number: _builtins.int = ...,
+        name: _builtins.str = ...,
+        begun: _builtins.bytes = ...,
+        ended: _builtins.bytes = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "begun", b"begun", "ended", b"ended", "epoch", b"epoch", "name", b"name", "number", b"number", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeMessage: _TypeAlias = TakeMessage  # noqa: Y015
+
+@_typing.final
+class SetSchedule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    WORKFLOW_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
+    DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    workflow: _builtins.str
+    arguments: _builtins.bytes
+    cron: _builtins.str
+    timezone: _builtins.str
+    due_unix_ms: _builtins.int
+    actor: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        name: _builtins.str = ...,
+        workflow: _builtins.str = ...,
+        arguments: _builtins.bytes = ...,
+        cron: _builtins.str = ...,
+        timezone: _builtins.str = ...,
+        due_unix_ms: _builtins.int = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "cron", b"cron", "due_unix_ms", b"due_unix_ms", "name", b"name", "target", b"target", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetSchedule: _TypeAlias = SetSchedule  # noqa: Y015
+
+@_typing.final
+class DeleteSchedule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteSchedule: _TypeAlias = DeleteSchedule  # noqa: Y015
+
+@_typing.final
+class FireSchedule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    NEXT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    due_unix_ms: _builtins.int
+    next_unix_ms: _builtins.int
+    @_builtins.property
+    def target(self) -> Global___Target: ...
+    def __init__(
+        self,
+        *,
+        target: Global___Target | None = ...,
+        name: _builtins.str = ...,
+        due_unix_ms: _builtins.int = ...,
+        next_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_unix_ms", b"due_unix_ms", "name", b"name", "next_unix_ms", b"next_unix_ms", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FireSchedule: _TypeAlias = FireSchedule  # noqa: Y015

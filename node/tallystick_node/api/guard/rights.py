@@ -172,6 +172,27 @@ def _save_version(request: Any) -> Sequence[Need]:
     return [*_context(WRITE)(request), *agents]
 
 
+def _send(request: Any) -> Sequence[Need]:
+    """Whoever may write an agent may also send to it."""
+    (sending,), (writing,) = _agent(Right.SEND)(request), _agent(WRITE)(request)
+    return (sending._replace(instead=(writing,)),)
+
+
+def _start_run(request: Any) -> Sequence[Need]:
+    """The usage of a child is added to its parent's."""
+    parents = [request.parent.agent] if request.HasField("parent") else []
+    return [_agent_need(WRITE, request.agent.namespace, name, request) for name in (request.agent.agent, *parents)]
+
+
+def _named_or_prefix(scope: Any, *rights: Right) -> Sequence[Need]:
+    name, reach = (scope.agent, Reach.NAME) if scope.agent else (scope.prefix, Reach.PREFIX)
+    return [Need(right, scope.namespace, name, Kind.AGENT, reach) for right in rights]
+
+
+def _add_output(request: Any) -> Sequence[Need]:
+    return [need for batch in request.batches for need in _agent(WRITE)(batch)]
+
+
 def _refused_append(error: Denied) -> state_pb2.AppendStreamResponse:
     refused = state_pb2.Error(reason=error.reason, message=error.message, metadata=error.metadata)
     return state_pb2.AppendStreamResponse(error=refused)
@@ -257,6 +278,27 @@ RIGHTS: Final[Mapping[str, Row]] = {
         ListTeamCheckpoints=_whole(READ),
         DeleteTeamCheckpoint=_whole(DELETE),
         ReadTeam=_whole(READ),
+    ),
+    **_rows(
+        "WorkflowService",
+        StartRun=_start_run,
+        GetRun=_agent(READ),
+        ListRuns=lambda request: _named_or_prefix(request, READ),
+        FollowRun=_agent(READ),
+        CancelRun=_agent(WRITE),
+        RetryRun=_agent(WRITE),
+        ResumeRuns=_cluster(Right.OPERATE),
+        SendMessage=_send,
+        SetSchedule=_agent(WRITE),
+        DeleteSchedule=_agent(WRITE),
+        ListSchedules=_prefix(READ),
+        WatchWork=lambda request: _named_or_prefix(request.work, WRITE, READ),
+        ClaimRuns=lambda request: _named_or_prefix(request.work, WRITE, READ),
+        AddOutput=_add_output,
+        WatchInbox=_agent(READ),
+        TakeMessage=lambda request: (*_agent(WRITE)(request), *_agent(READ)(request)),
+        SuspendRun=_agent(WRITE),
+        EndRun=_agent(WRITE),
     ),
     **_rows("CausalityService", Compare=_compare, Changed=_changed, WatchChanged=_changed),
     **_rows(

@@ -169,6 +169,7 @@ class StateQueries:
         self.teams = tables.teams
         self.access = tables.access
         self.erasures = tables.erasures
+        self.workflows = tables.workflows
         self.payloads = PayloadQueries(sql, tables.payloads)
         self.causality = CausalityQueries(sql, tables)
         self.merges = MergeQueries(sql, tables, tables.merges)

@@ -29,8 +29,10 @@ from tallystick_node.storage.state.retention import RETENTION_TABLES
 from tallystick_node.storage.state.schemas import SCHEMA_TABLES
 from tallystick_node.storage.state.steps import STEP_TABLES
 from tallystick_node.storage.state.teams import TEAM_TABLES
+from tallystick_node.storage.state.workflows import WORKFLOW_TABLES, WORKFLOWS_FORMAT
 
 FORMAT: Final = 4
+"""The format of a database until its first run, message or schedule, which makes it `WORKFLOWS_FORMAT`."""
 _PAGE_CACHE_KIB: Final = 8 * 1024
 
 _PRAGMAS: Final = (
@@ -94,26 +96,37 @@ def open_read_only(path: Path) -> SqliteConnection:
     """
     with close_on_error(SqliteConnection(path, busy_timeout_s=0, is_frozen=True)) as sql:
         found = sql.format
-        if found != FORMAT:
+        if found not in (FORMAT, WORKFLOWS_FORMAT):
             raise UnknownFormatError(
-                f"{path} has format {found}, but this version accepts only copies of format {FORMAT}"
+                f"{path} has format {found}, but this version accepts copies of {FORMAT} or {WORKFLOWS_FORMAT}"
             )
-        check_tables(sql, _TABLES)
+        _check_tables(sql)
         return sql
 
 
 def prepare(sql: SqliteConnection) -> None:
     """Set up a new connection as `open_sql` does, and raise the same errors."""
     found = sql.format
-    if found > FORMAT:
-        raise UnknownFormatError(f"{sql.path} has format {found}, but this version reads formats up to {FORMAT}")
+    if found > WORKFLOWS_FORMAT:
+        raise UnknownFormatError(
+            f"{sql.path} has format {found}, but this version reads formats up to {WORKFLOWS_FORMAT}"
+        )
     sql.set_up(_PRAGMAS)
     if found < FORMAT:
         sql.execute("BEGIN IMMEDIATE")
         _make(sql, sql.format)
         sql.execute(f"PRAGMA user_version = {FORMAT}")
         sql.execute("COMMIT")
-    check_tables(sql, _TABLES)
+    _check_tables(sql)
+
+
+def _check_tables(sql: SqliteConnection) -> None:
+    sql.execute("BEGIN")  # Another connection may add the tables of workflows between the two reads.
+    try:
+        check_tables(sql, (*_TABLES, *(WORKFLOW_TABLES if sql.format == WORKFLOWS_FORMAT else ())))
+    finally:
+        if sql.in_transaction:
+            sql.execute("ROLLBACK")
 
 
 def _make(sql: SqliteConnection, found: int) -> None:

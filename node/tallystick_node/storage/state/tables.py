@@ -51,6 +51,7 @@ from tallystick_node.storage.state.schemas import SqlSchemaTables
 from tallystick_node.storage.state.snapshots import SnapshotPositions, marks_of_branch, write_if_due
 from tallystick_node.storage.state.steps import SqlStepTables
 from tallystick_node.storage.state.teams import SqlTeamTables
+from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
 _NO_LOG: Final = 0
 
@@ -103,6 +104,7 @@ class SqlTables:
         self.copies = SqlCopyTables(sql, self)
         self.access = SqlAccessTables(sql, self.flush)
         self.erasures = SqlErasureTables(sql, self.flush)
+        self.workflows = SqlWorkflowTables(sql, self.flush)
         self.replayed = 0
         self.position = 0
         self.last_log = 0
@@ -131,6 +133,7 @@ class SqlTables:
         self.schemas.reset()
         self.access.reset()
         self.erasures.reset()
+        self.workflows.reset()
         self.leases.forget()
         self.leases.epoch_floor = load_epoch_floor(self._sql)
         if buffered is None:

@@ -45,6 +45,7 @@ from tallystick_node.storage.state.retention import retention_of
 from tallystick_node.storage.state.schemas import check_registry
 from tallystick_node.storage.state.steps import check_steps
 from tallystick_node.storage.state.teams import check_teams
+from tallystick_node.storage.state.workflows import check_workflows
 
 _UNPAIRED_RETENTION_VERIFY: Final = {
     "an anchor": "SELECT 1 FROM anchors AS a LEFT JOIN kept_states AS k ON k.log = a.log AND k.seq = a.seq"
@@ -144,6 +145,7 @@ def verify(sql: SqliteConnection) -> None:
     check_retention(sql)
     check_registry(sql)
     check_access(sql)
+    check_workflows(sql)
 
 
 def _check_events(sql: SqliteConnection) -> None:

@@ -1,0 +1,460 @@
+"""Implements `tallystick.v1.WorkflowService`: runs, their output, inboxes and schedules, and the calls of workers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final, TypeVar
+
+from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner
+from tallystick.v1 import common_pb2, workflow_pb2_grpc
+from tallystick.v1 import workflow_pb2 as pb
+from tallystick_node.api import calls, messages
+from tallystick_node.api.calls import Context
+from tallystick_node.api.headers import Headers
+from tallystick_node.core import checks, limits
+from tallystick_node.core.types import Target
+from tallystick_node.core.workflows import inbox, output, records, runs, schedules
+from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
+from tallystick_node.core.workflows.runs import RunsResult
+from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
+from tallystick_node.services.replicated_log import ReplicatedLog, page_items
+from tallystick_node.services.workflows import WorkflowChanges, next_time_unix_ms
+from tallystick_node.storage.sqlite import MAX_INTEGER
+from tallystick_node.storage.state.queries import StateQueries
+from tallystick_node.storage.state.workflows import RunFilter
+from tallystick_node.versions import Since
+
+T = TypeVar("T")
+E = TypeVar("E", runs.IfBusy, RunStatus, records.OutputKind)
+
+log = logging.getLogger(__name__)
+
+_OUTPUT_EVENTS: Final = 1000
+_REPLY_BYTES: Final = 1024 * 1024
+_AWAITED_SHOWN: Final = 100
+_HOLDERS: Final = 1000
+_FIRED_AT_ONCE: Final = 100
+_REPEAT_WORK_S: Final = 0.05
+"""The first pause before a worker gets another message about work that it has not claimed. Another node's clock may be behind."""
+_BETWEEN_NEWS_S: Final = 0.002
+_BROKEN_SCHEDULE_MS: Final = 3_600_000
+
+
+class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceServicer):
+    """Implements `tallystick.v1.WorkflowService`."""
+
+    add_to = workflow_pb2_grpc.add_WorkflowServiceServicer_to_server
+
+    def __init__(self, log: ReplicatedLog, reads: StateQueries, headers: Headers, changes: WorkflowChanges) -> None:
+        super().__init__(log, reads, headers)
+        self._rows = reads.workflows
+        self._changes = changes
+
+    # Runs
+
+    @calls.unary
+    async def StartRun(self, request: pb.StartRunRequest, context: Context) -> pb.RunResponse:
+        target, parent = _target(request.agent), 0
+        if request.HasField("parent"):
+            await self._log.catch_up(calls.timeout_s(context))
+            parent = self._find(Target(target.namespace, request.parent.agent), request.parent.id).number
+        now = self._log.unix_ms()
+        command = runs.StartRun(
+            now,
+            target,
+            request.id,
+            request.workflow,
+            request.arguments,
+            at_unix_ms=request.at_unix_ms or (request.delay_ms and now + request.delay_ms),
+            timeout_ms=request.timeout_ms,
+            if_busy=_member(runs.IfBusy, request.if_busy),
+            parent=parent,
+            continues=request.continues,
+            actor=calls.actor(context, request.actor),
+        )
+        return await self._submit(command, context)
+
+    @calls.unary
+    async def GetRun(self, request: pb.RunRequest, context: Context) -> pb.RunResponse:
+        target = _target(request.agent)
+        await self._log.catch_up(calls.timeout_s(context))
+        return self._response(self._find(target, request.id), () if request.is_brief else tuple(Text))
+
+    @calls.unary
+    async def ListRuns(self, request: pb.ListRunsRequest, context: Context) -> pb.ListRunsResponse:
+        checks.check_name("namespace", request.namespace)
+        statuses = [_member(RunStatus, each) for each in request.statuses]
+        wanted = RunFilter(request.namespace, request.prefix, request.agent, request.workflow, statuses)
+        limit, below = page_items("limit", request.limit), min(request.below, MAX_INTEGER)
+        await self._log.catch_up(calls.timeout_s(context))
+        found, next_below = self._read(lambda: self._rows.listed(wanted, below, limit))
+        return pb.ListRunsResponse(
+            header=self._headers.make(),
+            runs=[self._info(run) for run in found],
+            next_below=next_below,
+            now_unix_ms=self._log.unix_ms(),
+            is_paused=self._rows.is_paused,
+        )
+
+    @calls.streaming
+    async def FollowRun(self, request: pb.FollowRunRequest, context: Context) -> AsyncIterator[pb.FollowRunResponse]:
+        target, after_seq = _target(request.agent), min(request.after_seq, MAX_INTEGER)
+        await self._log.catch_up(calls.timeout_s(context))
+        number, status, is_quiet = self._find(target, request.id).number, None, False
+        while True:
+            run = self._find(target, request.id)
+            if run.number != number:  # Its agent was deleted, and has a new run with that id.
+                raise runs.run_not_found(target, request.id)
+            events = self._output(run, after_seq) if request.wants_output else []
+            after_seq = events[-1].seq if events else after_seq
+            is_last = run.status.has_ended and not events
+            if events or is_last or is_quiet or run.status is not status:
+                status, is_quiet = run.status, False
+                info = self._info(run, (Text.RESULT,) if is_last and not request.wants_output else ())
+                yield pb.FollowRunResponse(header=self._headers.make(), run=info, output=events, is_last=is_last)
+                if is_last:
+                    return
+            else:  # Only now, since the run may have changed while the message was sent.
+                is_quiet = await self._changes.wait(target[:2])
+
+    @calls.unary
+    async def CancelRun(self, request: pb.CancelRunRequest, context: Context) -> pb.RunResponse:
+        target, actor = _target(request.agent), calls.actor(context, request.actor)
+        return await self._submit(
+            runs.CancelRun(self._log.unix_ms(), target, request.id, request.is_forced, actor), context
+        )
+
+    @calls.unary
+    async def RetryRun(self, request: pb.RetryRunRequest, context: Context) -> pb.RunResponse:
+        command = runs.RetryRun(self._log.unix_ms(), _target(request.agent), request.id, request.retries)
+        done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
+        response = self._response(done.runs[0], replayed=done.replayed)
+        response.has_later_writes = done.has_later_writes
+        return response
+
+    @calls.unary
+    async def ResumeRuns(self, _request: pb.ResumeRunsRequest, context: Context) -> pb.ResumeRunsResponse:
+        done = await self._log.submit(runs.ResumeRuns(self._log.unix_ms()), calls.timeout_s(context), RunsResult)
+        return pb.ResumeRunsResponse(header=self._headers.make(), was_paused=not done.replayed)
+
+    # Messages and schedules
+
+    @calls.unary
+    async def SendMessage(self, request: pb.SendMessageRequest, context: Context) -> pb.SendMessageResponse:
+        target, actor = _target(request.agent), calls.actor(context, request.actor)
+        command = inbox.SendMessage(self._log.unix_ms(), target, request.key, request.value, actor)
+        done = await self._log.submit(command, calls.timeout_s(context), inbox.MessageResult)
+        return pb.SendMessageResponse(header=self._headers.make(), replayed=done.replayed)
+
+    @calls.unary
+    async def SetSchedule(self, request: pb.SetScheduleRequest, context: Context) -> pb.ScheduleResponse:
+        checks.check_bytes("cron", request.cron.encode(), limits.CRON_BYTES)
+        now, cron, timezone = self._log.unix_ms(), request.cron, request.timezone
+        command = schedules.SetSchedule(
+            now,
+            _target(request.agent),
+            request.name,
+            request.workflow,
+            request.arguments,
+            cron,
+            timezone,
+            next_time_unix_ms(cron, timezone, now),
+            calls.actor(context, request.actor),
+        )
+        return await self._submit_schedule(command, context)
+
+    @calls.unary
+    async def DeleteSchedule(self, request: pb.DeleteScheduleRequest, context: Context) -> pb.ScheduleResponse:
+        command = schedules.DeleteSchedule(self._log.unix_ms(), _target(request.agent), request.name)
+        return await self._submit_schedule(command, context)
+
+    @calls.unary
+    async def ListSchedules(self, request: pb.ListSchedulesRequest, context: Context) -> pb.ListSchedulesResponse:
+        checks.check_name("namespace", request.namespace)
+        limit, after = page_items("limit", request.limit), (request.after_agent, request.after_name)
+        await self._log.catch_up(calls.timeout_s(context))
+        found = self._read(lambda: self._rows.schedules(request.namespace, request.prefix, after, limit + 1))
+        listed = [self._schedule(each) for each in found[:limit]]
+        return pb.ListSchedulesResponse(header=self._headers.make(), schedules=listed, more=len(found) > limit)
+
+    # Workers
+
+    @calls.streaming
+    async def WatchWork(self, request: pb.WatchWorkRequest, context: Context) -> AsyncIterator[pb.WatchWorkResponse]:
+        work, holder = _work(request.work), request.work.holder
+        await self._log.wait_version(Since.WORKFLOWS, "a workflow", calls.timeout_s(context))
+        sent, is_quiet, repeat_s, repeat_unix_ms = None, False, _REPEAT_WORK_S, 0
+        while True:
+            now, first = self._log.unix_ms(), self._read(lambda: self._first_due(work))
+            has_work = first is not None and first[0] <= now
+            news = pb.WatchWorkResponse(
+                has_work=has_work,
+                cancelled=[run.number for run in self._read(lambda: self._rows.cancelled_of(holder))],
+                holders=self._read(lambda: self._rows.holders(work.namespace, _HOLDERS))
+                if request.wants_holders
+                else (),
+                is_paused=self._rows.is_paused,
+            )
+            state = (news.SerializeToString(), first if has_work else None)
+            if state != sent or is_quiet or (has_work and now >= repeat_unix_ms):
+                repeat_s = _REPEAT_WORK_S if state != sent else min(2 * repeat_s, 3600)
+                sent, is_quiet, repeat_unix_ms = state, False, now + round(repeat_s * 1000)
+                news.header.CopyFrom(self._headers.make())
+                yield news
+            else:
+                due_in_s = None if first is None else ((repeat_unix_ms if has_work else first[0]) - now + 1) / 1000
+                is_quiet = await self._changes.wait((work.namespace, work.agent), due_in_s)
+                if has_work:  # The worker knows of work, so many changes can share one look.
+                    await asyncio.sleep(_BETWEEN_NEWS_S)
+
+    @calls.unary
+    async def ClaimRuns(self, request: pb.ClaimRunsRequest, context: Context) -> pb.ClaimRunsResponse:
+        work, holder, timeout_s = _work(request.work), request.work.holder, calls.timeout_s(context)
+
+        def claim() -> runs.ClaimRuns:
+            return runs.ClaimRuns(
+                self._log.unix_ms(),
+                work.namespace,
+                tuple(work.workflows),
+                tuple(request.max_recoveries),
+                work.prefix,
+                work.agent,
+                holder,
+                request.claim,
+                request.ttl_ms,
+                request.limit,
+                calls.actor(context, request.actor),
+            )
+
+        claim().check()
+        await self._log.wait_version(Since.WORKFLOWS, "a workflow", timeout_s)
+        await self._log.catch_up(timeout_s)
+        if request.limit and not self._rows.is_paused:
+            await self._fire_schedules(work, timeout_s)
+        command = claim()
+        # All idle workers learn of a run, and those that come too late need no entry in the log.
+        found = self._read(
+            lambda: self._rows.ready(work, command.time_unix_ms, 1) or self._rows.claimed(holder, request.claim)
+        )
+        claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()
+        return pb.ClaimRunsResponse(header=self._headers.make(), runs=self._claimed_infos(claimed))
+
+    @calls.unary
+    async def AddOutput(self, request: pb.AddOutputRequest, context: Context) -> pb.AddOutputResponse:
+        checks.check_count("batches", len(request.batches), limits.OUTPUT_BATCHES)
+        now = self._log.unix_ms()
+        commands = [
+            (output.AddOutput(now, _target(each.agent), each.number, each.epoch, each.batch, _events(each.events)), "")
+            for each in request.batches
+        ]
+        outcomes = await self._log.submit_all(commands, calls.timeout_s(context), RunsResult)
+        refused = {at: each for at, each in enumerate(outcomes) if isinstance(each, Refused)}
+        for error in refused.values():
+            if not isinstance(error, StaleOwner):
+                raise error
+        return pb.AddOutputResponse(header=self._headers.make(), refused=refused)
+
+    @calls.streaming
+    async def WatchInbox(self, request: pb.WatchInboxRequest, context: Context) -> AsyncIterator[pb.WatchInboxResponse]:
+        target, is_quiet = _target(request.agent), True
+        await self._log.catch_up(calls.timeout_s(context))
+        while self._read(lambda: self._rows.first_message(target)) is None:
+            if is_quiet:
+                is_quiet = False
+                yield pb.WatchInboxResponse(header=self._headers.make())
+            else:
+                is_quiet = await self._changes.wait(target[:2])
+        yield pb.WatchInboxResponse(header=self._headers.make(), has_message=True)
+
+    @calls.unary
+    async def TakeMessage(self, request: pb.TakeMessageRequest, context: Context) -> pb.TakeMessageResponse:
+        target, step, timeout_s = _target(request.agent), request.step, calls.timeout_s(context)
+        checks.check_name("step", step)
+        await self._log.catch_up(timeout_s)
+        for _ in range(limits.INBOX_MESSAGES):
+            message = self._read(lambda: self._rows.taken_by(target, step) or self._rows.first_message(target))
+            if message is None or message.taker:
+                return pb.TakeMessageResponse(header=self._headers.make(), value=message.value if message else b"")
+            mutations = step_begun_mutation(step, 1, b"", ""), completed_mutation(step, 1, message.value, "")
+            actor = calls.actor(context, request.actor)
+            command = inbox.TakeMessage(
+                self._log.unix_ms(), target, request.epoch, message.number, step, *mutations, actor
+            )
+            if (done := await self._log.submit(command, timeout_s, inbox.MessageResult)).message is not None:
+                return pb.TakeMessageResponse(header=self._headers.make(), value=done.message.value)
+        raise Conflict("other steps keep taking the messages of this inbox", reason=Reason.RUN_CONFLICT)
+
+    @calls.unary
+    async def SuspendRun(self, request: pb.SuspendRunRequest, context: Context) -> pb.RunResponse:
+        command = runs.SuspendRun(
+            self._log.unix_ms(),
+            _target(request.agent),
+            request.number,
+            request.epoch,
+            request.wake_unix_ms,
+            request.wants_message,
+            tuple(request.questions),
+            tuple(request.runs),
+            request.knows_cancel,
+            calls.actor(context, request.actor),
+        )
+        return await self._submit(command, context)
+
+    @calls.unary
+    async def EndRun(self, request: pb.EndRunRequest, context: Context) -> pb.RunResponse:
+        command = runs.EndRun(
+            self._log.unix_ms(),
+            _target(request.agent),
+            request.number,
+            request.epoch,
+            _member(RunStatus, request.status),
+            request.result,
+            request.read_seq,
+            tuple(request.unseen),
+            calls.actor(context, request.actor),
+        )
+        return await self._submit(command, context)
+
+    async def _submit(
+        self, command: runs.StartRun | runs.CancelRun | runs.SuspendRun | runs.EndRun, context: Context
+    ) -> pb.RunResponse:
+        done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
+        return self._response(done.runs[0], replayed=done.replayed)
+
+    async def _submit_schedule(
+        self, command: schedules.SetSchedule | schedules.DeleteSchedule, context: Context
+    ) -> pb.ScheduleResponse:
+        schedule = (await self._log.submit(command, calls.timeout_s(context), schedules.ScheduleResult)).schedule
+        return pb.ScheduleResponse(header=self._headers.make(), schedule=schedule and self._schedule(schedule))
+
+    async def _fire_schedules(self, work: Work, timeout_s: float) -> None:
+        now = self._log.unix_ms()
+        due = self._read(lambda: self._rows.due_schedules(work, now, _FIRED_AT_ONCE))
+        commands = [
+            (
+                schedules.FireSchedule(
+                    now, Target(each.namespace, each.agent), each.name, each.due_unix_ms, _next(each, now)
+                ),
+                "",
+            )
+            for each in due
+        ]
+        await self._log.submit_all(commands, timeout_s, schedules.ScheduleResult)
+
+    def _first_due(self, work: Work) -> tuple[int, int] | None:
+        """Return the time and the number of the run or schedule that a worker can claim first."""
+        if self._rows.is_paused:
+            return None
+        found = [(run.ready_unix_ms, run.number) for run in self._rows.ready(work, MAX_INTEGER, 1)]
+        found += [(each.due_unix_ms, each.number) for each in self._rows.due_schedules(work, MAX_INTEGER, 1)]
+        return min(found, default=None)
+
+    def _read(self, look: Callable[[], T]) -> T:
+        return self._log.read_or_stop(look)
+
+    def _find(self, target: Target, run_id: str) -> RunRecord:
+        if (run := self._read(lambda: self._rows.run(target, run_id))) is None:
+            raise runs.run_not_found(target, run_id[:200])
+        return run
+
+    def _output(self, run: RunRecord, after_seq: int) -> list[pb.OutputEvent]:
+        if after_seq >= run.outputs:
+            return []
+        found = self._read(lambda: self._rows.output(run.number, after_seq, _OUTPUT_EVENTS, _REPLY_BYTES))
+        return [pb.OutputEvent(seq=seq, **event._asdict()) for seq, event in found]
+
+    def _response(self, run: RunRecord, texts: Sequence[Text] = (), *, replayed: bool = False) -> pb.RunResponse:
+        return pb.RunResponse(
+            header=self._headers.make(),
+            run=self._info(run, texts),
+            now_unix_ms=self._log.unix_ms(),
+            is_paused=self._rows.is_paused,
+            replayed=replayed,
+        )
+
+    def _claimed_infos(self, claimed: Sequence[RunRecord]) -> list[pb.RunInfo]:
+        """Return runs with their texts, as far as one reply holds them. The worker reads the others by itself."""
+        infos, left_bytes = [], _REPLY_BYTES
+        for run in claimed:
+            infos.append(self._info(run, tuple(Text) if left_bytes > 0 else ()))
+            left_bytes -= infos[-1].ByteSize()
+        return infos
+
+    def _info(self, run: RunRecord, texts: Sequence[Text] = ()) -> pb.RunInfo:
+        info = pb.RunInfo(has_run_before=run.claims > 1, **{name: getattr(run, name) for name in _COPIED})
+        self._read(lambda: self._add_related(info, run, texts))
+        return info
+
+    def _add_related(self, info: pb.RunInfo, run: RunRecord, texts: Sequence[Text]) -> None:
+        rows = self._rows
+        for which in texts:
+            setattr(info, which.name.lower(), rows.text(run.number, which))
+        if (parent := rows.run_numbered(run.parent)) is not None:
+            info.parent.agent, info.parent.id = parent.agent, parent.id
+        if run.status is RunStatus.QUEUED and not run.ready_unix_ms:
+            first = [each for each in rows.unended(run.target, 1) if each.number != run.number]
+            info.behind = first[0].id if first and run.due_unix_ms <= self._log.unix_ms() else ""
+        for kind, name in rows.waits(run.number)[:_AWAITED_SHOWN] if run.status is RunStatus.WAITING else ():
+            if kind is WaitKind.MESSAGE:
+                info.wants_message = True
+            elif kind is WaitKind.QUESTION:
+                info.questions.append(name.split("/", 2)[2])
+            elif (awaited := rows.run_numbered(int(name))) is not None:
+                info.awaited.add(agent=awaited.agent, id=awaited.id)
+
+    def _schedule(self, schedule: Schedule) -> pb.ScheduleInfo:
+        last = self._read(lambda: self._rows.run_numbered(schedule.last_run))
+        return pb.ScheduleInfo(
+            agent=schedule.agent,
+            name=schedule.name,
+            workflow=schedule.workflow,
+            cron=schedule.cron,
+            timezone=schedule.timezone,
+            due_unix_ms=schedule.due_unix_ms,
+            last_run=last.id if last else "",
+        )
+
+
+_COPIED: Final = [
+    name for name in RunRecord._fields if name in pb.RunInfo.DESCRIPTOR.fields_by_name and name != "parent"
+]
+"""The fields that a run's message has as its record does."""
+
+
+def _target(ref: common_pb2.AgentRef) -> Target:
+    target = messages.target(ref)
+    records.check_agent(target)
+    return target
+
+
+def _work(work: pb.Work) -> Work:
+    checks.check_name("namespace", work.namespace)
+    checks.check_count("workflows", len(work.workflows), limits.WORKFLOWS)
+    return Work(work.namespace, list(work.workflows), work.prefix, work.agent)
+
+
+def _member(kind: type[E], number: int) -> E:
+    try:
+        return kind(number)
+    except ValueError:
+        raise Invalid(f"{number} is not a known {kind.__name__}") from None
+
+
+def _events(events: Sequence[pb.OutputEvent]) -> tuple[records.OutputEvent, ...]:
+    return tuple(
+        records.OutputEvent(_member(records.OutputKind, each.kind), each.step, each.attempt, each.value)
+        for each in events
+    )
+
+
+def _next(schedule: Schedule, now: int) -> int:
+    """Return the next time of a schedule. Counting from now makes all missed times fire once."""
+    try:
+        return next_time_unix_ms(schedule.cron, schedule.timezone, now)
+    except Invalid as error:  # This node lacks a time zone that another one had.
+        log.warning(
+            "cannot compute the next time of a schedule", extra={"event": "schedule_unreadable", "why": error.message}
+        )
+        return now + _BROKEN_SCHEDULE_MS

@@ -1,0 +1,109 @@
+"""The inbox of an agent. Anyone with the right sends without a lease, and a run takes each message once, in order."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from tallystick.errors import Conflict, Invalid, QuotaExceeded, Reason
+from tallystick_node.core import checks, leases, limits, steps
+from tallystick_node.core.steps import BeginStep, EndStep
+from tallystick_node.core.types import Applied, Mutation, Target
+from tallystick_node.core.workflows import runs
+from tallystick_node.core.workflows.records import Message, Wait, WaitKind, check_agent, check_label, check_value
+
+if TYPE_CHECKING:
+    from tallystick_node.core.state_machine import Tables
+
+
+@dataclass(frozen=True, slots=True)
+class SendMessage:
+    """Add a JSON value to an inbox. A retry is recognized by its `key`."""
+
+    time_unix_ms: int
+    target: Target
+    key: str
+    value: bytes
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_label("key", self.key)
+        check_value("message", self.value)
+        checks.check_actor(self.actor)
+
+
+@dataclass(frozen=True, slots=True)
+class TakeMessage:
+    """Take the first message, which has this `number`, and store it as the result of a step in the same entry.
+
+    Attributes:
+        name: of the step. It identifies a retry.
+        begun, ended: the mutations of the step. The second one has the message.
+    """
+
+    time_unix_ms: int
+    target: Target
+    epoch: int
+    number: int
+    name: str
+    begun: Mutation
+    ended: Mutation
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        checks.check_actor(self.actor)
+
+
+class MessageResult(NamedTuple):
+    """The message; None if the one to take is no longer the first."""
+
+    message: Message | None
+    replayed: bool = False
+
+
+def send(tables: Tables, command: SendMessage) -> Applied:
+    rows, target, now = tables.workflows, command.target, command.time_unix_ms
+    if (known := rows.message(target, command.key)) is not None:
+        if known.value != command.value:
+            raise Invalid(
+                f"agent {target.agent!r} has already got another message with the key {command.key!r}",
+                reason=Reason.KEY_REUSED,
+                metadata={"key": command.key},
+            )
+        return Applied(MessageResult(known, replayed=True))
+    if rows.count_messages(target) >= limits.INBOX_MESSAGES:
+        raise QuotaExceeded(
+            f"the inbox of agent {target.agent!r} already has {limits.INBOX_MESSAGES} messages, the maximum",
+            reason=Reason.INBOX_QUOTA,
+            metadata={"limit": str(limits.INBOX_MESSAGES)},
+        )
+    runs.check_payloads(tables, target, command.value)
+    events = runs.create_agent(tables, target, now, command.actor)
+    message = Message(
+        rows.next_number(), target.namespace, target.agent, command.key, command.actor, now, command.value
+    )
+    rows.save_message(message)
+    runs.refer_to_payloads(tables, target, message.number, now, command.value)
+    runs.wake(tables, target.namespace, Wait(WaitKind.MESSAGE, target.agent), now)
+    return Applied(MessageResult(message), tuple(events))
+
+
+def take(tables: Tables, command: TakeMessage) -> Applied:
+    rows, target, now = tables.workflows, command.target, command.time_unix_ms
+    leases.check_epoch(tables, target, command.epoch)
+    if (known := rows.taken_by(target, command.name)) is not None:
+        return Applied(MessageResult(known, replayed=True))
+    message = rows.first_message(target)
+    if message is None or message.number != command.number:
+        return Applied(MessageResult(None))
+    if tables.steps.newest(checks.find_log(tables, target), command.name) is not None:
+        raise Conflict(f"step {command.name!r} has begun without a message", reason=Reason.STEP_CONFLICT)
+    name, epoch, actor = command.name, command.epoch, command.actor
+    begun = steps.begin_step(tables, BeginStep(now, target, name, 0, command.begun, epoch=epoch, actor=actor))
+    ending = EndStep(now, target, name, attempt=1, has_failed=False, mutation=command.ended, epoch=epoch, actor=actor)
+    ended = steps.end_step(tables, ending)
+    message = message._replace(taker=command.name, taken_unix_ms=now)
+    rows.save_message(message)
+    return Applied(MessageResult(message), (*begun.events, *ended.events))

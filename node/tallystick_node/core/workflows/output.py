@@ -1,0 +1,99 @@
+"""The output of a run, and the usage figures that travel with it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import orjson
+
+from tallystick.errors import Invalid
+from tallystick_node.core import limits
+from tallystick_node.core.types import Applied, Target
+from tallystick_node.core.workflows.records import (
+    OutputEvent,
+    OutputKind,
+    RunRecord,
+    WorkflowTables,
+    check_agent,
+    check_label,
+    check_numbers,
+    check_value,
+)
+from tallystick_node.core.workflows.runs import RunsResult, running_run
+
+if TYPE_CHECKING:
+    from tallystick_node.core.state_machine import Tables
+
+
+@dataclass(frozen=True, slots=True)
+class AddOutput:
+    """Add events to the output of a running run. `batch` counts these commands in an epoch, and identifies a retry."""
+
+    time_unix_ms: int
+    target: Target
+    number: int
+    epoch: int
+    batch: int
+    events: tuple[OutputEvent, ...]
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_numbers(number=self.number, batch=self.batch)
+        for event in self.events:
+            check_label("step", event.step)
+            if event.kind is OutputKind.USAGE:
+                _check_usage(event.value)
+            elif event.value or event.kind is OutputKind.VALUE:
+                check_value("output", event.value)
+
+
+def add(tables: Tables, command: AddOutput) -> Applied:
+    rows, run = tables.workflows, running_run(tables, command.target, command.number, command.epoch)
+    if command.batch <= run.batch:
+        return Applied(RunsResult(replayed=True))
+    seq, size_bytes, used = run.outputs, run.output_bytes, list[bytes]()
+    for event in command.events:
+        if event.kind is OutputKind.RESET:
+            if not rows.has_output(run.number, event.step, OutputKind.VALUE):
+                continue
+            rows.remove_output(run.number, event.step)  # A reader that comes later never sees the old attempt.
+        elif not event.attempt and rows.has_output(run.number, event.step, event.kind):
+            continue  # An earlier execution has emitted it outside a step.
+        if event.kind is OutputKind.USAGE:
+            used.append(event.value)
+        # The client refuses output beyond the limit, where the code can see that. This only protects the node.
+        if size_bytes <= 2 * limits.RUN_OUTPUT_BYTES:
+            seq, size_bytes = seq + 1, size_bytes + len(event.value) + limits.OUTPUT_EVENT_OVERHEAD_BYTES
+            rows.add_output(run.number, seq, event)
+    run = run._replace(outputs=seq, output_bytes=size_bytes, batch=command.batch)
+    rows.save_run(run)
+    if used:
+        _add_usage(rows, run, used)
+    return Applied(RunsResult())
+
+
+def _add_usage(rows: WorkflowTables, first: RunRecord, used: list[bytes]) -> None:
+    """Add figures to the sums of a run and of the runs above it."""
+    figures = [pair for text in used for pair in orjson.loads(text).items()]
+    run: RunRecord | None = first
+    for _ in range(limits.USAGE_ANCESTORS + 1):
+        if run is None or run.namespace != first.namespace:
+            return
+        sums = orjson.loads(run.usage)
+        for name, amount in figures:
+            total = sums.get(name, 0) + amount
+            if (name in sums or len(sums) < limits.USAGE_NAMES) and math.isfinite(total):
+                sums[name] = total if abs(total) < limits.RUN_NUMBER_MAX else float(total)
+        rows.save_run(run._replace(usage=orjson.dumps(sums)))
+        run = rows.run_numbered(run.parent)
+
+
+def _check_usage(text: bytes) -> None:
+    check_value("usage", text)
+    figures = orjson.loads(text)
+    if not isinstance(figures, dict) or any(type(amount) not in (int, float) for amount in figures.values()):
+        raise Invalid("usage must be an object of numbers", metadata={"field": "usage"})
+    for name in figures:
+        check_label("usage", name)

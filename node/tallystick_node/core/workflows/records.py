@@ -1,0 +1,365 @@
+"""The rows of workflows, and the tables that hold them."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Protocol
+
+from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick.errors import Invalid, Reason
+from tallystick_node.core import checks, limits
+from tallystick_node.core.hashing import hash_parts, pack_u64
+from tallystick_node.core.json_values import parse_json
+from tallystick_node.core.payloads import find_payload_ids
+from tallystick_node.core.types import MAIN, Target
+
+NEVER: Final = 0
+"""The due time of a run that waits for something else than a time."""
+
+
+class RunStatus(enum.IntEnum):
+    """The status of a run. The numbers are part of the stored format and of the wire format."""
+
+    QUEUED = 1
+    RUNNING = 2
+    WAITING = 3
+    DONE = 4
+    FAILED = 5
+    CANCELLED = 6
+
+    @property
+    def has_ended(self) -> bool:
+        return self >= RunStatus.DONE
+
+
+class Cancel(enum.IntEnum):
+    """Why a run is to be cancelled. The numbers are part of the stored format and of the wire format."""
+
+    NONE = 0
+    REQUESTED = 1
+    TIMEOUT = 2
+    INTERRUPTED = 3
+
+
+class RunRecord(NamedTuple):
+    """A run without its arguments, result and output.
+
+    Attributes:
+        number: identifies the run in the cluster. Later runs have higher ones.
+        token: the part of the names of its steps that no other run has.
+        fingerprint: a hash of its workflow and arguments.
+        parent: the number of the run that started it, or 0.
+        schedule: the name of the schedule that started it, or "".
+        cancel: it is to be cancelled, which its worker does in the next execution.
+        has_turn: it was claimed and has not ended, so the agent's other runs wait.
+        due_unix_ms: its place in the agent's queue. If it has the turn, the time at which it continues, or `NEVER`.
+        ready_unix_ms: from then on a worker can claim it. It is 0 while another run or a lease is in the way.
+        is_delayed: it was started for a later time.
+        timeout_ms, deadline_unix_ms: its time limit, and the end of that, counted from its first claim; 0 if none.
+        holder, claim, epoch: the worker that claimed it last, the key of that request, and the epoch of its lease.
+        claims: how often it was claimed.
+        recoveries: how often its lease has ended while it was running.
+        fruitless: how many of those have come since it last completed a step.
+        first_seq: where the agent's log ended at the first claim. The run reads no older state.
+        read_seq: for a failed run, the oldest state that it has read, plus 1; 0 if it has read none.
+        last_seq: where the agent's log ended when the run ended.
+        outputs, output_bytes: the number of its last output event, and the size of them all.
+        batch: the number of the last batch of output in this epoch.
+        usage: a JSON object with the sums of its usage and that of its children.
+    """
+
+    number: int
+    namespace: str
+    agent: str
+    id: str
+    workflow: str
+    token: str
+    fingerprint: bytes
+    actor: str
+    created_unix_ms: int
+    due_unix_ms: int
+    parent: int = 0
+    schedule: str = ""
+    is_delayed: bool = False
+    timeout_ms: int = 0
+    status: RunStatus = RunStatus.QUEUED
+    cancel: Cancel = Cancel.NONE
+    has_turn: bool = False
+    ready_unix_ms: int = 0
+    started_unix_ms: int = 0
+    deadline_unix_ms: int = 0
+    ended_unix_ms: int = 0
+    holder: str = ""
+    claim: str = ""
+    epoch: int = 0
+    max_recoveries: int = 0
+    claims: int = 0
+    recoveries: int = 0
+    fruitless: int = 0
+    retries: int = 0
+    first_seq: int = 0
+    read_seq: int = 0
+    last_seq: int = 0
+    outputs: int = 0
+    output_bytes: int = 0
+    batch: int = 0
+    usage: bytes = b"{}"
+
+    @property
+    def target(self) -> Target:
+        return Target(self.namespace, self.agent)
+
+
+class Text(enum.IntEnum):
+    """The JSON texts of a run, which are stored apart so that a change of its record stays small."""
+
+    ARGUMENTS = 1
+    RESULT = 2
+    """The result, or the error of a failed run. A retried run keeps the error until it ends again."""
+
+
+class WaitKind(enum.IntEnum):
+    """What a run can wait for beside a time. The numbers are part of the stored format."""
+
+    MESSAGE = 1
+    QUESTION = 2
+    RUN = 3
+
+
+class Wait(NamedTuple):
+    """One thing that a run waits for. `name` is that of its agent, that of a question's log, or a run's number."""
+
+    kind: WaitKind
+    name: str
+
+
+class OutputKind(enum.IntEnum):
+    """The kinds of output events. The numbers are part of the stored format and of the wire format."""
+
+    VALUE = 1
+    RESET = 2
+    USAGE = 3
+
+
+class OutputEvent(NamedTuple):
+    """Something that a run has emitted.
+
+    Attributes:
+        step: identifies the step within the run. Outside a step it identifies the event, and `attempt` is 0.
+        value: JSON text; empty for a reset.
+    """
+
+    kind: OutputKind
+    step: str
+    attempt: int
+    value: bytes
+
+
+class Message(NamedTuple):
+    """A message in an inbox. `taker` names the step that has taken it, and is empty until then."""
+
+    number: int
+    namespace: str
+    agent: str
+    key: str
+    actor: str
+    sent_unix_ms: int
+    value: bytes
+    taker: str = ""
+    taken_unix_ms: int = 0
+
+
+class Schedule(NamedTuple):
+    """A schedule. `due_unix_ms` is its next time, and `last_run` the number of the newest run that it has started."""
+
+    number: int
+    namespace: str
+    agent: str
+    name: str
+    workflow: str
+    arguments: bytes
+    cron: str
+    timezone: str
+    actor: str
+    due_unix_ms: int
+    last_run: int = 0
+
+
+class WorkflowEvent(NamedTuple):
+    """A command has changed rows of workflows, and `hash` covers the changes. Only the newest such event is stored."""
+
+    position: int
+    hash: bytes
+    time_unix_ms: int
+    actor: str = ""
+
+    def digest(self) -> bytes:
+        return hash_parts(b"workflows" + pack_u64(self.time_unix_ms), self.actor.encode(), self.hash)
+
+
+class Work(NamedTuple):
+    """Selects what a worker executes: these workflows, of the agent with a name, or else of those with a prefix."""
+
+    namespace: str
+    workflows: Sequence[str]
+    prefix: str
+    agent: str
+
+
+class WorkflowTables(Protocol):
+    """The tables of workflows. Before `create`, they are empty."""
+
+    @property
+    def exist(self) -> bool:
+        """Whether `create` was ever called."""
+        ...
+
+    def create(self) -> None:
+        """Create the tables unless they exist."""
+        ...
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the store was restored, and its runs have not been resumed."""
+        ...
+
+    def set_paused(self, *, is_paused: bool) -> None: ...
+
+    def next_number(self) -> int:
+        """Return a number that no run, message or schedule has had."""
+        ...
+
+    def end_command(self, position: int) -> bytes | None:
+        """Return a hash of the changes since the last call, whose event gets this position; None if there were none."""
+        ...
+
+    def run(self, target: Target, run_id: str) -> RunRecord | None: ...
+
+    def run_numbered(self, number: int) -> RunRecord | None: ...
+
+    def run_with_token(self, token: str) -> RunRecord | None: ...
+
+    def newest_like(self, target: Target, fingerprint: bytes) -> RunRecord | None:
+        """Return the oldest unended run of an agent with this fingerprint, or else the newest ended one."""
+        ...
+
+    def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
+        """Return the unended runs of an agent: first the one that has the turn, then the others by due time."""
+        ...
+
+    def count_unended(self, target: Target) -> int: ...
+
+    def last_due_unix_ms(self, target: Target) -> int:
+        """Return the latest due time among the runs of an agent that are queued without a delay."""
+        ...
+
+    def ready_of(self, target: Target) -> RunRecord | None:
+        """Return the run of an agent that has a `ready_unix_ms`."""
+        ...
+
+    def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
+        """Return the runs that can be claimed until a time, those that are ready longest first."""
+        ...
+
+    def claimed(self, holder: str, claim: str) -> Sequence[RunRecord]:
+        """Return the running runs that a request has claimed."""
+        ...
+
+    def unended_children(self, number: int) -> Sequence[RunRecord]: ...
+
+    def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
+        """Return runs that ended before a time, the oldest first."""
+        ...
+
+    def save_run(self, run: RunRecord) -> None: ...
+
+    def remove_run(self, run: RunRecord) -> None:
+        """Remove a run with its texts and output."""
+        ...
+
+    def remove_agent(self, target: Target) -> Sequence[int]:
+        """Remove all rows of an agent, and return the numbers of its unended runs."""
+        ...
+
+    def text(self, number: int, which: Text) -> bytes:
+        """Return a text of a run; empty if it has none."""
+        ...
+
+    def save_text(self, number: int, which: Text, text: bytes) -> None: ...
+
+    def waits(self, number: int) -> Sequence[Wait]: ...
+
+    def save_waits(self, run: RunRecord, waits: Sequence[Wait]) -> None:
+        """Replace the waits of a run."""
+        ...
+
+    def waiting_for(self, namespace: str, wait: Wait) -> Sequence[RunRecord]: ...
+
+    def add_output(self, number: int, seq: int, event: OutputEvent) -> None: ...
+
+    def has_output(self, number: int, step: str, kind: OutputKind) -> bool: ...
+
+    def remove_output(self, number: int, step: str | None = None) -> None:
+        """Remove all output of a run, or only the values of one step."""
+        ...
+
+    def message(self, target: Target, key: str) -> Message | None: ...
+
+    def first_message(self, target: Target) -> Message | None:
+        """Return the oldest message that is not taken."""
+        ...
+
+    def count_messages(self, target: Target) -> int:
+        """Count the messages that are not taken."""
+        ...
+
+    def taken_by(self, target: Target, taker: str) -> Message | None: ...
+
+    def taken(self, before_unix_ms: int, limit: int) -> Sequence[Message]:
+        """Return messages that were taken before a time, the oldest first."""
+        ...
+
+    def save_message(self, message: Message) -> None: ...
+
+    def remove_message(self, message: Message) -> None: ...
+
+    def schedule(self, target: Target, name: str) -> Schedule | None: ...
+
+    def count_schedules(self, target: Target) -> int: ...
+
+    def save_schedule(self, schedule: Schedule) -> None: ...
+
+    def remove_schedule(self, schedule: Schedule) -> None: ...
+
+
+def check_agent(target: Target) -> None:
+    """Raise `Invalid` unless this names an agent that can have runs, an inbox and schedules."""
+    checks.check_target(target)
+    if target.branch != MAIN or target.agent.startswith((QUESTIONS, PAUSES)):
+        raise Invalid(
+            "runs, messages and schedules belong to an agent itself, and not to one of its branches or questions",
+            metadata={"field": "agent"},
+        )
+
+
+def check_label(field: str, label: str) -> None:
+    """Raise `Invalid` unless an id, key or name is printable text of a limited length."""
+    checks.check_bytes(field, label.encode(), limits.RUN_LABEL_BYTES)
+    if not label or not label.isprintable():
+        raise Invalid(
+            f"{field} must be printable text, and not empty", reason=Reason.INVALID_NAME, metadata={"field": field}
+        )
+
+
+def check_value(field: str, text: bytes) -> None:
+    """Raise `Invalid` unless this is JSON text within the limits for arguments, results, messages and output."""
+    checks.check_bytes(field, text, limits.RUN_VALUE_BYTES)
+    parse_json(text, field)
+    checks.check_count("payloads", len(find_payload_ids(text)), limits.MUTATION_PAYLOADS)
+
+
+def check_numbers(**numbers: int) -> None:
+    """Raise `Invalid` if a time or a count is too large to be stored."""
+    for field, number in numbers.items():
+        checks.check_number(field, number, limits.RUN_NUMBER_MAX)

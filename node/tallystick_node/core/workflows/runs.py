@@ -1,0 +1,660 @@
+"""The life of a run: it is started, claimed, suspended, woken, cancelled, ended, retried and removed.
+
+An agent executes one run at a time. Only the first run of its queue has a `ready_unix_ms`, and only while nobody holds
+the agent's lease; `_update_queue` keeps that true after every change. Claiming a run acquires the lease, so the epoch
+that fences the writes of a worker also fences its commands here.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import orjson
+
+from tallystick._model.digests import digest_of
+from tallystick._model.listings import QUESTIONS
+from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
+from tallystick_node.core import checks, leases, limits, payloads
+from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, ReleaseLease
+from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
+from tallystick_node.core.steps import StepResult
+from tallystick_node.core.types import MAIN, Applied, Target
+from tallystick_node.core.workflows.records import (
+    NEVER,
+    Cancel,
+    RunRecord,
+    RunStatus,
+    Text,
+    Wait,
+    WaitKind,
+    Work,
+    WorkflowEvent,
+    check_agent,
+    check_label,
+    check_numbers,
+    check_value,
+)
+
+if TYPE_CHECKING:
+    from tallystick_node.core.state_machine import Event, Tables
+
+_TOKEN_CHARS: Final = 16
+_QUESTION_TOKEN_CHARS: Final = 8
+"""The ids of a run's questions begin with this much of its token."""
+_ANSWERED_SEQ: Final = 2
+"""The log of a question has the question, and then the answer."""
+_REFERENCES_SEQ: Final = 2**62
+"""A row refers to payloads at this seq of its agent's log, plus its number. No compaction reaches that far."""
+
+
+class IfBusy(enum.IntEnum):
+    """What a start does if the agent has a run that is due. The numbers are part of the log and of the wire format."""
+
+    QUEUE = 0
+    REJECT = 1
+    INTERRUPT = 2
+
+
+@dataclass(frozen=True, slots=True)
+class StartRun:
+    """Store a run. A retry is recognized by its `id`.
+
+    Attributes:
+        at_unix_ms: the run is not due before this time.
+        parent: the number of the run that starts it, or 0.
+        continues: return the unended run with these arguments instead, or retry the newest one if it has failed.
+    """
+
+    time_unix_ms: int
+    target: Target
+    id: str
+    workflow: str
+    arguments: bytes
+    at_unix_ms: int = 0
+    timeout_ms: int = 0
+    if_busy: IfBusy = IfBusy.QUEUE
+    parent: int = 0
+    continues: bool = False
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_label("id", self.id)
+        check_label("workflow", self.workflow)
+        check_value("arguments", self.arguments)
+        check_numbers(at_unix_ms=self.at_unix_ms, timeout_ms=self.timeout_ms, parent=self.parent)
+        checks.check_actor(self.actor)
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRuns:
+    """Give a worker up to `limit` runs that are ready, each with its agent's lease. `claim` identifies the request.
+
+    `max_recoveries` has one number for each of the `workflows`.
+    """
+
+    time_unix_ms: int
+    namespace: str
+    workflows: tuple[str, ...]
+    max_recoveries: tuple[int, ...]
+    prefix: str
+    agent: str
+    holder: str
+    claim: str
+    ttl_ms: int
+    limit: int
+    actor: str = ""
+
+    def check(self) -> None:
+        AcquireLease(
+            0, Target(self.namespace, self.agent or self.prefix or MAIN), self.holder, self.ttl_ms, self.actor
+        ).check()
+        check_label("claim", self.claim)
+        checks.check_number("limit", self.limit, limits.RUNS_CLAIMED)
+        checks.check_count("workflows", len(self.workflows), limits.WORKFLOWS)
+        for name in self.workflows:
+            check_label("workflow", name)
+        if len(self.max_recoveries) != len(self.workflows):
+            raise Invalid("max_recoveries needs one number for each workflow", metadata={"field": "max_recoveries"})
+
+
+@dataclass(frozen=True, slots=True)
+class SuspendRun:
+    """Release the lease of a run until one of its waits is over. If one is over already, it is due at once.
+
+    Attributes:
+        wake_unix_ms: the earliest time that it waits for, or `NEVER`.
+        questions, runs: the ids of its questions, and the numbers of the runs that it waits for.
+        knows_cancel: its code has been given the cancel. Otherwise a cancel makes it due at once.
+    """
+
+    time_unix_ms: int
+    target: Target
+    number: int
+    epoch: int
+    wake_unix_ms: int = NEVER
+    wants_message: bool = False
+    questions: tuple[str, ...] = ()
+    runs: tuple[int, ...] = ()
+    knows_cancel: bool = False
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_numbers(number=self.number, wake_unix_ms=self.wake_unix_ms, runs=max(self.runs, default=0))
+        checks.check_count("waits", len(self.questions) + len(self.runs), limits.RUN_CALLS)
+        for question in self.questions:
+            check_label("question", question)
+        checks.check_actor(self.actor)
+
+
+@dataclass(frozen=True, slots=True)
+class EndRun:
+    """End a run and release its lease.
+
+    Attributes:
+        result: the result or the error, as JSON text.
+        read_seq: as in `RunRecord`.
+        unseen: steps that may have taken a message which the code never got. It returns to the inbox.
+    """
+
+    time_unix_ms: int
+    target: Target
+    number: int
+    epoch: int
+    status: RunStatus
+    result: bytes
+    read_seq: int = 0
+    unseen: tuple[str, ...] = ()
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_numbers(number=self.number, read_seq=self.read_seq)
+        check_value("result", self.result)
+        checks.check_count("unseen", len(self.unseen), limits.RUN_CALLS)
+        for step in self.unseen:
+            checks.check_name("unseen", step)
+        checks.check_actor(self.actor)
+        if not self.status.has_ended:
+            raise Invalid("a run ends as done, failed or cancelled", metadata={"field": "status"})
+
+
+@dataclass(frozen=True, slots=True)
+class CancelRun:
+    """Cancel a run and its children. With `is_forced` they end at once, and their code gets no chance to clean up."""
+
+    time_unix_ms: int
+    target: Target
+    id: str
+    is_forced: bool = False
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_label("id", self.id)
+        checks.check_actor(self.actor)
+
+
+@dataclass(frozen=True, slots=True)
+class RetryRun:
+    """Queue a failed run again. `retries` is the number that the caller has seen, so a repetition does nothing."""
+
+    time_unix_ms: int
+    target: Target
+    id: str
+    retries: int
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_label("id", self.id)
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeRuns:
+    """Let the runs and schedules of a restored store start again."""
+
+    time_unix_ms: int
+
+    def check(self) -> None:
+        """It has nothing to check."""
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveEndedRuns:
+    """Remove some runs that ended and messages that were taken before one time, and some output before another."""
+
+    time_unix_ms: int
+    runs_before_unix_ms: int
+    output_before_unix_ms: int
+
+    def check(self) -> None:
+        """Only a node makes this command."""
+
+
+class RunsResult(NamedTuple):
+    """The runs that a command was about, as they are after it.
+
+    `has_later_writes`: the agent's log has grown since the run that is retried had failed.
+    """
+
+    runs: tuple[RunRecord, ...] = ()
+    replayed: bool = False
+    has_later_writes: bool = False
+
+
+def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
+    rows, target, now = tables.workflows, command.target, command.time_unix_ms
+    fingerprint = hashlib.sha256(b"%b\n%b" % (command.workflow.encode(), command.arguments)).digest()[:16]
+    if (known := rows.run(target, command.id)) is not None:
+        if known.fingerprint != fingerprint:
+            raise Invalid(
+                f"agent {target.agent!r} already has a run {command.id!r} of another workflow or with other arguments",
+                reason=Reason.KEY_REUSED,
+                metadata={"run": command.id},
+            )
+        return Applied(RunsResult((known,), replayed=True))
+    if command.continues and (like := rows.newest_like(target, fingerprint)) is not None:
+        if like.status is RunStatus.FAILED:
+            return retry(tables, RetryRun(now, target, like.id, like.retries))
+        if not like.status.has_ended:
+            return Applied(RunsResult((like,), replayed=True))
+    in_the_way = _due_runs(tables, target, now) if command.if_busy is not IfBusy.QUEUE else []
+    if in_the_way and command.if_busy is IfBusy.REJECT:
+        raise Conflict(
+            f"agent {target.agent!r} is busy with run {in_the_way[0].id!r}",
+            reason=Reason.AGENT_BUSY,
+            metadata={"agent": target.agent, "run": in_the_way[0].id},
+        )
+    _check_queue_has_room(tables, target)
+    check_payloads(tables, target, command.arguments)
+    events = create_agent(tables, target, now, command.actor)
+    events += _cancel(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
+    number = rows.next_number()
+    run = RunRecord(
+        number=number,
+        namespace=target.namespace,
+        agent=target.agent,
+        id=command.id,
+        workflow=command.workflow,
+        # With the time in it, a restored store gives no new run the effect keys of a run that it has lost.
+        token=hashlib.sha256(f"{number} {now} {command.id}".encode()).hexdigest()[:_TOKEN_CHARS],
+        fingerprint=fingerprint,
+        actor=command.actor,
+        created_unix_ms=now,
+        due_unix_ms=command.at_unix_ms if command.at_unix_ms > now else _end_of_queue(tables, target, now),
+        parent=command.parent,
+        schedule=schedule,
+        is_delayed=command.at_unix_ms > now,
+        timeout_ms=command.timeout_ms,
+    )
+    rows.save_run(run)
+    _save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
+    _update_queue(tables, target)
+    return _result(tables, run, events)
+
+
+def claim(tables: Tables, command: ClaimRuns) -> Applied:
+    rows, now = tables.workflows, command.time_unix_ms
+    if known := rows.claimed(command.holder, command.claim):
+        for run in known:  # The worker counts the time of its leases from this attempt.
+            leases.acquire_lease(tables, AcquireLease(now, run.target, run.holder, command.ttl_ms))
+        return Applied(RunsResult(tuple(known), replayed=True))
+    work = Work(command.namespace, command.workflows, command.prefix, command.agent)
+    limit = 0 if rows.is_paused else max(0, min(command.limit, limits.LEASES_HELD - tables.leases.held_count))
+    events: list[Event] = []
+    ready = rows.ready(work, now, limit)
+    for run in ready:
+        events += leases.acquire_lease(
+            tables, AcquireLease(now, run.target, command.holder, command.ttl_ms, command.actor)
+        ).events
+        lease, log = tables.leases.lease(run.target), tables.log(run.target)
+        assert lease is not None and log is not None  # noqa: S101, PT018 - for the types
+        rows.save_waits(run, ())
+        rows.save_run(
+            run._replace(
+                status=RunStatus.RUNNING,
+                has_turn=True,
+                due_unix_ms=NEVER,
+                ready_unix_ms=0,
+                started_unix_ms=run.started_unix_ms or now,
+                deadline_unix_ms=run.deadline_unix_ms or (run.timeout_ms and now + run.timeout_ms),
+                holder=command.holder,
+                claim=command.claim,
+                epoch=lease.epoch,
+                max_recoveries=command.max_recoveries[command.workflows.index(run.workflow)],
+                first_seq=run.first_seq if run.started_unix_ms else log.seq,
+                claims=run.claims + 1,
+                batch=0,
+            )
+        )
+    late = [run for run in ready if 0 < run.deadline_unix_ms <= now]
+    events += _cancel(tables, late, Cancel.TIMEOUT, now, is_forced=False)
+    return Applied(RunsResult(tuple(rows.claimed(command.holder, command.claim))), tuple(events))
+
+
+def suspend(tables: Tables, command: SuspendRun) -> Applied:
+    now, target = command.time_unix_ms, command.target
+    run = running_run(tables, target, command.number, command.epoch)
+    waits = [
+        *([Wait(WaitKind.MESSAGE, target.agent)] if command.wants_message else []),
+        *(Wait(WaitKind.QUESTION, _questions_prefix(target.agent) + each) for each in dict.fromkeys(command.questions)),
+        *(Wait(WaitKind.RUN, str(each)) for each in dict.fromkeys(command.runs)),
+    ]
+    for number in command.runs:
+        _check_no_circle(tables, run, number)
+    times = [each for each in (command.wake_unix_ms, 0 if run.cancel else run.deadline_unix_ms) if each != NEVER]
+    due_unix_ms = min(times, default=NEVER)
+    has_new_cancel = run.cancel and not command.knows_cancel
+    if has_new_cancel or NEVER < due_unix_ms <= now or any(_is_over(tables, run.namespace, each) for each in waits):
+        run = run._replace(status=RunStatus.QUEUED, due_unix_ms=now)
+    else:
+        run = run._replace(status=RunStatus.WAITING, due_unix_ms=due_unix_ms)
+        tables.workflows.save_waits(run, waits)
+    tables.workflows.save_run(run)
+    return _result(tables, run, _release(tables, run, now, command.actor))
+
+
+def end(tables: Tables, command: EndRun) -> Applied:
+    rows, now = tables.workflows, command.time_unix_ms
+    known = rows.run_numbered(command.number)
+    if known is not None and (known.target, known.epoch, known.status) == (
+        command.target,
+        command.epoch,
+        command.status,
+    ):
+        return Applied(RunsResult((known,), replayed=True))
+    run = running_run(tables, command.target, command.number, command.epoch)
+    check_payloads(tables, run.target, command.result)
+    for taker in command.unseen:
+        if (message := rows.taken_by(run.target, taker)) is not None:
+            rows.save_message(message._replace(taker="", taken_unix_ms=0))
+    run = run._replace(read_seq=command.read_seq)
+    return _result(tables, run, _end(tables, run, command.status, command.result, now, command.actor))
+
+
+def cancel(tables: Tables, command: CancelRun) -> Applied:
+    run, now = find_run(tables, command.target, command.id), command.time_unix_ms
+    why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now else Cancel.REQUESTED
+    return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced))
+
+
+def retry(tables: Tables, command: RetryRun) -> Applied:
+    run, now = find_run(tables, command.target, command.id), command.time_unix_ms
+    if run.retries > command.retries:
+        return Applied(RunsResult((run,), replayed=True))
+    if run.status is not RunStatus.FAILED:
+        raise Conflict(
+            f"run {run.id!r} is {run.status.name.lower()}, and only a failed run can be retried",
+            reason=Reason.RUN_CONFLICT,
+            metadata={"run": run.id, "status": run.status.name.lower()},
+        )
+    log = tables.log(run.target)
+    anchor = None if log is None else tables.retention.anchor(log)
+    if anchor is not None and 0 < run.read_seq <= anchor.point.seq:
+        raise Compacted(
+            f"run {run.id!r} has read the state at seq {run.read_seq - 1}, which retention has removed. "
+            "Start a new run",
+            metadata={"run": run.id, "oldest_seq": str(anchor.point.seq)},
+        )
+    _check_queue_has_room(tables, run.target)
+    due_unix_ms = _end_of_queue(tables, run.target, now)
+    run = run._replace(status=RunStatus.QUEUED, due_unix_ms=due_unix_ms, ended_unix_ms=0, deadline_unix_ms=0)
+    tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, is_delayed=False))
+    _update_queue(tables, run.target)
+    has_later_writes = log is not None and log.seq > run.last_seq
+    return Applied(RunsResult((find_run(tables, run.target, run.id),), has_later_writes=has_later_writes))
+
+
+def resume(tables: Tables, _command: ResumeRuns) -> Applied:
+    was_paused = tables.workflows.is_paused
+    if was_paused:
+        tables.workflows.set_paused(is_paused=False)
+    return Applied(RunsResult(replayed=not was_paused))
+
+
+def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
+    rows, now, most = tables.workflows, command.time_unix_ms, limits.RUNS_REMOVED_AT_ONCE
+    events: list[Event] = []
+    for run in rows.ended(command.output_before_unix_ms, most, with_output=True):
+        rows.remove_output(run.number)
+        rows.save_run(run._replace(output_bytes=0))
+    for run in rows.ended(command.runs_before_unix_ms, most):
+        events += _withdraw_questions(tables, run, now)
+        refer_to_payloads(tables, run.target, run.number, now)
+        rows.remove_run(run)
+    for message in rows.taken(command.runs_before_unix_ms, most):
+        refer_to_payloads(tables, Target(message.namespace, message.agent), message.number, now)
+        rows.remove_message(message)
+    return Applied(RunsResult(), tuple(events))
+
+
+def follow(tables: Tables, applied: Applied, now: int) -> Applied:
+    """Let the runs follow what any command has done, and add one event for all changes of their rows.
+
+    So a run is woken in the entry that answers its question or ends its lease, also if an older client wrote that.
+    """
+    rows, events = tables.workflows, list(applied.events)
+    for event in applied.events:
+        if isinstance(event, DeletedEvent):  # First, since the end of its lease must not recover a deleted run.
+            for number in rows.remove_agent(event.target):
+                wake(tables, event.target.namespace, Wait(WaitKind.RUN, str(number)), now)
+    for event in applied.events:
+        if isinstance(event, LeaseEvent) and event.target.branch == MAIN:
+            events += _follow_lease(tables, event, now)
+        elif isinstance(event, (MutationEvent, DeletedEvent)) and event.target.agent.startswith(QUESTIONS):
+            wake(tables, event.target.namespace, Wait(WaitKind.QUESTION, event.target.agent), now)
+    if events and isinstance(applied.outcome, StepResult) and (end := applied.outcome.end) is not None:
+        for run in rows.unended(end.target, 1) if applied.outcome.record.status.is_completed else ():
+            if run.fruitless and run.status is RunStatus.RUNNING:
+                rows.save_run(run._replace(fruitless=0))
+    if (hash_ := rows.end_command(tables.position + 1)) is None:
+        return applied
+    changed = WorkflowEvent(tables.position + 1, hash_, now)
+    tables.add_event(changed)
+    return Applied(applied.outcome, (*events, changed))
+
+
+def wake(tables: Tables, namespace: str, wait: Wait, now: int) -> None:
+    """Make the runs due that wait for something, if that wait is over."""
+    waiting = tables.workflows.waiting_for(namespace, wait)
+    if waiting and _is_over(tables, namespace, wait):
+        for run in waiting:
+            _make_due(tables, run, now)
+
+
+def find_run(tables: Tables, target: Target, run_id: str) -> RunRecord:
+    """Return a run, or raise `NotFound`."""
+    run = tables.workflows.run(target, run_id)
+    if run is None:
+        raise run_not_found(target, run_id)
+    return run
+
+
+def run_not_found(target: Target, run_id: str) -> NotFound:
+    return NotFound(
+        f"agent {target.agent!r} has no run {run_id!r}",
+        reason=Reason.RUN_NOT_FOUND,
+        metadata={"agent": target.agent, "run": run_id},
+    )
+
+
+def running_run(tables: Tables, target: Target, number: int, epoch: int) -> RunRecord:
+    """Return the run that a worker executes under a lease, or raise `StaleOwner` if that is no longer so."""
+    leases.check_epoch(tables, target, epoch)
+    run = tables.workflows.run_numbered(number)
+    if run is None or (run.target, run.epoch, run.status) != (target, epoch, RunStatus.RUNNING):
+        raise StaleOwner(
+            f"no run of agent {target.agent!r} is running with epoch {epoch}", metadata={"asked": str(epoch)}
+        )
+    return run
+
+
+def create_agent(tables: Tables, target: Target, now: int, actor: str) -> list[Event]:
+    """Create what the first row of an agent needs. It gets a log, so that it can be listed, deleted and erased."""
+    tables.workflows.create()
+    return list(ensure_log(tables, target, now, actor))
+
+
+def check_payloads(tables: Tables, target: Target, text: bytes) -> None:
+    """Raise `NotFound` if a JSON text refers to a payload that is not stored."""
+    payloads.check(tables, target.namespace, payloads.find_payload_ids(text), {})
+
+
+def refer_to_payloads(tables: Tables, target: Target, number: int, now: int, *texts: bytes) -> None:
+    """Keep exactly the payloads that the texts of a row refer to."""
+    if (log := tables.log(target)) is not None:
+        ids = payloads.find_payload_ids(*texts)
+        payloads.add_references(tables, target.namespace, log.number, _REFERENCES_SEQ + number, ids)
+        payloads.remove_references_at(tables, log, _REFERENCES_SEQ + number, ids, now)
+
+
+def _result(tables: Tables, run: RunRecord, events: Sequence[Event]) -> Applied:
+    return Applied(RunsResult((tables.workflows.run_numbered(run.number) or run,)), tuple(events))
+
+
+def _save_text(tables: Tables, run: RunRecord, which: Text, text: bytes, now: int) -> None:
+    rows = tables.workflows
+    rows.save_text(run.number, which, text)
+    refer_to_payloads(tables, run.target, run.number, now, *(rows.text(run.number, each) for each in Text))
+
+
+def _due_runs(tables: Tables, target: Target, now: int) -> list[RunRecord]:
+    unended = tables.workflows.unended(target, limits.QUEUED_RUNS)
+    return [run for run in unended if run.has_turn or not run.is_delayed or run.due_unix_ms <= now]
+
+
+def _end_of_queue(tables: Tables, target: Target, now: int) -> int:
+    """Return the due time of a run that starts now. It comes after earlier ones, though clocks differ a little."""
+    return max(now, tables.workflows.last_due_unix_ms(target))
+
+
+def _check_queue_has_room(tables: Tables, target: Target) -> None:
+    if tables.workflows.count_unended(target) >= limits.QUEUED_RUNS:
+        raise QuotaExceeded(
+            f"agent {target.agent!r} already has {limits.QUEUED_RUNS} runs that have not ended, the maximum",
+            reason=Reason.RUN_QUOTA,
+            metadata={"limit": str(limits.QUEUED_RUNS)},
+        )
+
+
+def _update_queue(tables: Tables, target: Target) -> None:
+    """Give `ready_unix_ms` to the first run of an agent's queue, and take it from any other."""
+    rows = tables.workflows
+    first = next(iter(rows.unended(target, 1)), None)
+    if (ready := rows.ready_of(target)) is not None and (first is None or first.number != ready.number):
+        rows.save_run(ready._replace(ready_unix_ms=0))
+    if first is not None:
+        lease = tables.leases.lease(target)
+        ready_unix_ms = 0 if lease is not None and lease.is_held else first.due_unix_ms
+        if ready_unix_ms != first.ready_unix_ms:
+            rows.save_run(first._replace(ready_unix_ms=ready_unix_ms))
+
+
+def _make_due(tables: Tables, run: RunRecord, now: int) -> None:
+    tables.workflows.save_waits(run, ())
+    tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now))
+    _update_queue(tables, run.target)
+
+
+def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
+    """Recover the run whose lease has ended. A lease of another client only holds the agent's queue back."""
+    run = next(iter(tables.workflows.unended(event.target, 1)), None)
+    if run is None:
+        return []
+    if event.change is LeaseChange.ACQUIRED or (run.status, run.epoch) != (RunStatus.RUNNING, event.epoch):
+        _update_queue(tables, event.target)
+        return []
+    run = run._replace(recoveries=run.recoveries + 1, fruitless=run.fruitless + 1)
+    if run.fruitless <= run.max_recoveries:
+        _make_due(tables, run, now)
+        return []
+    # The states that it has read are not known, so a retry needs all that it can have read.
+    run = run._replace(read_seq=run.first_seq + 1)
+    return _end(tables, run, RunStatus.FAILED, orjson.dumps({"lost_workers": run.fruitless}), now, "")
+
+
+def _is_over(tables: Tables, namespace: str, wait: Wait) -> bool:
+    if wait.kind is WaitKind.MESSAGE:
+        return tables.workflows.first_message(Target(namespace, wait.name)) is not None
+    if wait.kind is WaitKind.QUESTION:
+        log = tables.log(Target(namespace, wait.name))
+        return log is None or log.seq >= _ANSWERED_SEQ
+    run = tables.workflows.run_numbered(int(wait.name))
+    return run is None or run.namespace != namespace or run.status.has_ended
+
+
+def _check_no_circle(tables: Tables, run: RunRecord, awaited: int) -> None:
+    """Refuse a wait for a run that waits for this one: directly, through others, or for its turn."""
+    rows, left, seen = tables.workflows, [awaited], {awaited}
+    while left and len(seen) <= limits.CIRCLE_RUNS:
+        other = rows.run_numbered(left.pop())
+        if other is None or other.namespace != run.namespace or other.status.has_ended:
+            continue
+        if other.agent == run.agent:
+            raise Conflict(
+                f"run {run.id!r} cannot wait for a run that itself waits for it, or for its agent {run.agent!r}",
+                reason=Reason.RUN_CIRCLE,
+                metadata={"run": run.id, "awaited": str(awaited)},
+            )
+        before = {each.number for each in rows.unended(other.target, 1) if each.has_turn}
+        before |= {int(each.name) for each in rows.waits(other.number) if each.kind is WaitKind.RUN}
+        left += sorted(before - seen)
+        seen |= before
+
+
+def _cancel(tables: Tables, runs: Collection[RunRecord], why: Cancel, now: int, *, is_forced: bool) -> list[Event]:
+    rows, left = tables.workflows, [run.number for run in runs]
+    events: list[Event] = []
+    while left:
+        run = rows.run_numbered(left.pop())
+        if run is None or run.status.has_ended or (run.cancel and run.has_turn and not is_forced):
+            continue
+        left += [child.number for child in rows.unended_children(run.number)]
+        run = run._replace(cancel=run.cancel or why)
+        if is_forced or not run.has_turn:
+            events += _end(tables, run, RunStatus.CANCELLED, b"null", now, "")
+        elif run.status is RunStatus.WAITING:
+            _make_due(tables, run, now)
+        else:
+            rows.save_run(run)
+    return events
+
+
+def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: int, actor: str) -> list[Event]:
+    rows, log = tables.workflows, tables.log(run.target)
+    rows.save_waits(run, ())
+    rows.save_run(
+        run._replace(status=status, has_turn=False, ready_unix_ms=0, ended_unix_ms=now, last_seq=log.seq if log else 0)
+    )
+    _save_text(tables, run, Text.RESULT, result, now)
+    events = _release(tables, run, now, actor)
+    if status is not RunStatus.FAILED:  # A retry still needs the answers.
+        events += _withdraw_questions(tables, run, now)
+    wake(tables, run.namespace, Wait(WaitKind.RUN, str(run.number)), now)
+    return events
+
+
+def _release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event]:
+    """Release the lease if it is that of the run, which then has its new status already."""
+    lease = tables.leases.lease(run.target)
+    is_held = lease is not None and lease.is_held and lease.epoch == run.epoch
+    events = leases.release_lease(tables, ReleaseLease(now, run.target, run.epoch, actor)).events if is_held else ()
+    _update_queue(tables, run.target)
+    return list(events)
+
+
+def _withdraw_questions(tables: Tables, run: RunRecord, now: int) -> list[Event]:
+    if not run.started_unix_ms:
+        return []
+    prefix = _questions_prefix(run.agent) + run.token[:_QUESTION_TOKEN_CHARS]
+    logs = tables.agent_deletions.matching(run.namespace, prefix, "", "", limits.RUN_CALLS)
+    return [event for log in logs for event in remove_agent(tables, DeleteAgent(now, log.target), log)]
+
+
+def _questions_prefix(agent: str) -> str:
+    return f"{QUESTIONS}{digest_of(agent)}/"

@@ -1,0 +1,134 @@
+"""Schedules, which start runs by the clock.
+
+Each command brings the next time with it. Nodes may have different tables of time zones, so they cannot compute it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from tallystick.errors import QuotaExceeded, Reason, Refused
+from tallystick_node.core import checks, limits
+from tallystick_node.core.types import Applied, Target
+from tallystick_node.core.workflows import runs
+from tallystick_node.core.workflows.records import Schedule, check_agent, check_label, check_value
+
+if TYPE_CHECKING:
+    from tallystick_node.core.state_machine import Event, Tables
+
+
+@dataclass(frozen=True, slots=True)
+class SetSchedule:
+    """Create or replace a schedule. `due_unix_ms` is its first time, unless it had the same times before."""
+
+    time_unix_ms: int
+    target: Target
+    name: str
+    workflow: str
+    arguments: bytes
+    cron: str
+    timezone: str
+    due_unix_ms: int
+    actor: str = ""
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_label("name", self.name)
+        check_label("workflow", self.workflow)
+        check_value("arguments", self.arguments)
+        checks.check_bytes("timezone", self.timezone.encode(), limits.CRON_BYTES)
+        checks.check_actor(self.actor)
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteSchedule:
+    """Delete a schedule if it exists. The runs that it has started stay."""
+
+    time_unix_ms: int
+    target: Target
+    name: str
+
+    def check(self) -> None:
+        check_agent(self.target)
+        check_label("name", self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class FireSchedule:
+    """Start the run of a schedule and move it to `next_unix_ms`, unless it is no longer due at `due_unix_ms`."""
+
+    time_unix_ms: int
+    target: Target
+    name: str
+    due_unix_ms: int
+    next_unix_ms: int
+
+    def check(self) -> None:
+        """Only a node makes this command."""
+
+
+class ScheduleResult(NamedTuple):
+    """The schedule after it was set or fired, or before it was deleted; None if there was none."""
+
+    schedule: Schedule | None
+
+
+def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
+    rows, target, now = tables.workflows, command.target, command.time_unix_ms
+    before = rows.schedule(target, command.name)
+    if before is None and rows.count_schedules(target) >= limits.SCHEDULES:
+        raise QuotaExceeded(
+            f"agent {target.agent!r} already has {limits.SCHEDULES} schedules, the maximum",
+            reason=Reason.RUN_QUOTA,
+            metadata={"limit": str(limits.SCHEDULES)},
+        )
+    runs.check_payloads(tables, target, command.arguments)
+    events = runs.create_agent(tables, target, now, command.actor)
+    # A program that sets its schedule at each start must not lose a time that passed while it was down.
+    keeps_time = before is not None and (before.cron, before.timezone) == (command.cron, command.timezone)
+    schedule = Schedule(
+        number=rows.next_number() if before is None else before.number,
+        namespace=target.namespace,
+        agent=target.agent,
+        name=command.name,
+        workflow=command.workflow,
+        arguments=command.arguments,
+        cron=command.cron,
+        timezone=command.timezone,
+        actor=command.actor,
+        due_unix_ms=before.due_unix_ms if before is not None and keeps_time else command.due_unix_ms,
+        last_run=0 if before is None else before.last_run,
+    )
+    rows.save_schedule(schedule)
+    runs.refer_to_payloads(tables, target, schedule.number, now, command.arguments)
+    return Applied(ScheduleResult(schedule), tuple(events))
+
+
+def delete(tables: Tables, command: DeleteSchedule) -> Applied:
+    schedule = tables.workflows.schedule(command.target, command.name)
+    if schedule is not None:
+        runs.refer_to_payloads(tables, command.target, schedule.number, command.time_unix_ms)
+        tables.workflows.remove_schedule(schedule)
+    return Applied(ScheduleResult(schedule))
+
+
+def fire(tables: Tables, command: FireSchedule) -> Applied:
+    rows, now = tables.workflows, command.time_unix_ms
+    schedule = rows.schedule(command.target, command.name)
+    if schedule is None or schedule.due_unix_ms != command.due_unix_ms or now < command.due_unix_ms or rows.is_paused:
+        return Applied(ScheduleResult(schedule))
+    events: tuple[Event, ...] = ()
+    last = rows.run_numbered(schedule.last_run)
+    if last is None or last.status.has_ended:
+        run_id = f"schedule-{schedule.number}-{schedule.due_unix_ms // 1000}"
+        starting = runs.StartRun(
+            now, command.target, run_id, schedule.workflow, schedule.arguments, actor=schedule.actor
+        )
+        with suppress(Refused):  # With a full queue this time is skipped, as it is while the last run lasts.
+            events = runs.start(tables, starting, schedule=schedule.name).events
+            schedule = schedule._replace(last_run=runs.find_run(tables, command.target, run_id).number)
+    schedule = schedule._replace(due_unix_ms=command.next_unix_ms)
+    rows.save_schedule(schedule)
+    return Applied(ScheduleResult(schedule), events)

@@ -1,0 +1,468 @@
+"""Runs, their output, inboxes and schedules in SQLite.
+
+These tables make the format 5 of the database. The first command that needs them creates them, so a database keeps the
+format 4 for as long as an older node may have to read a copy of it.
+"""
+# ruff: noqa: S608 - the statements are made of constants
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+
+from tallystick_node.core.types import Target
+from tallystick_node.core.workflows.records import (
+    Cancel,
+    Message,
+    OutputEvent,
+    OutputKind,
+    RunRecord,
+    RunStatus,
+    Schedule,
+    Text,
+    Wait,
+    WaitKind,
+    Work,
+)
+from tallystick_node.storage.checksums import check_sum, row_sum
+from tallystick_node.storage.errors import DatabaseDamagedError
+from tallystick_node.storage.pages import AFTER_ANY_NAME
+from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
+
+WORKFLOWS_FORMAT: Final = 5
+
+WORKFLOW_TABLES: Final = (
+    """CREATE TABLE workflows (
+        id INTEGER PRIMARY KEY CHECK (id = 1),
+        last_number INTEGER NOT NULL, last_event INTEGER NOT NULL, is_paused INTEGER NOT NULL,
+        sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE runs (
+        number INTEGER PRIMARY KEY,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, id TEXT NOT NULL, workflow TEXT NOT NULL, token TEXT NOT NULL,
+        fingerprint BLOB NOT NULL, actor TEXT NOT NULL, created_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
+        parent INTEGER NOT NULL, schedule TEXT NOT NULL, is_delayed INTEGER NOT NULL, timeout_ms INTEGER NOT NULL,
+        status INTEGER NOT NULL, cancel INTEGER NOT NULL, has_turn INTEGER NOT NULL, ready_unix_ms INTEGER NOT NULL,
+        started_unix_ms INTEGER NOT NULL, deadline_unix_ms INTEGER NOT NULL, ended_unix_ms INTEGER NOT NULL,
+        holder TEXT NOT NULL, claim TEXT NOT NULL, epoch INTEGER NOT NULL, max_recoveries INTEGER NOT NULL,
+        claims INTEGER NOT NULL, recoveries INTEGER NOT NULL, fruitless INTEGER NOT NULL, retries INTEGER NOT NULL,
+        first_seq INTEGER NOT NULL, read_seq INTEGER NOT NULL, last_seq INTEGER NOT NULL, outputs INTEGER NOT NULL,
+        output_bytes INTEGER NOT NULL, batch INTEGER NOT NULL, usage BLOB NOT NULL, sum INTEGER NOT NULL,
+        UNIQUE (namespace, agent, id)) STRICT""",
+    "CREATE INDEX runs_by_token ON runs (token)",
+    "CREATE INDEX runs_by_agent ON runs (namespace, agent, number)",
+    "CREATE INDEX runs_by_status ON runs (namespace, status, number)",
+    "CREATE INDEX runs_by_arguments ON runs (namespace, agent, fingerprint, number)",
+    "CREATE INDEX runs_in_queue ON runs (namespace, agent, has_turn DESC, due_unix_ms, number) WHERE status < 4",
+    "CREATE INDEX runs_ready ON runs (namespace, workflow, ready_unix_ms, number) WHERE ready_unix_ms > 0",
+    "CREATE INDEX runs_ready_by_agent ON runs (namespace, agent) WHERE ready_unix_ms > 0",
+    "CREATE INDEX runs_by_holder ON runs (holder, claim) WHERE status = 2",
+    "CREATE INDEX runs_by_parent ON runs (parent) WHERE status < 4 AND parent > 0",
+    "CREATE INDEX runs_ended ON runs (ended_unix_ms) WHERE status >= 4",
+    "CREATE INDEX runs_ended_with_output ON runs (ended_unix_ms) WHERE status >= 4 AND output_bytes > 0",
+    """CREATE TABLE run_texts (
+        run INTEGER NOT NULL, which INTEGER NOT NULL, text BLOB NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (run, which)) STRICT""",
+    """CREATE TABLE run_waits (
+        run INTEGER NOT NULL, kind INTEGER NOT NULL, name TEXT NOT NULL, namespace TEXT NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (run, kind, name)) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX run_waits_by_name ON run_waits (namespace, kind, name)",
+    """CREATE TABLE run_output (
+        run INTEGER NOT NULL, seq INTEGER NOT NULL,
+        kind INTEGER NOT NULL, step TEXT NOT NULL, attempt INTEGER NOT NULL, value BLOB NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (run, seq)) STRICT""",
+    "CREATE INDEX run_output_by_step ON run_output (run, step, kind)",
+    """CREATE TABLE messages (
+        number INTEGER PRIMARY KEY,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, key TEXT NOT NULL, actor TEXT NOT NULL,
+        sent_unix_ms INTEGER NOT NULL, value BLOB NOT NULL, taker TEXT NOT NULL, taken_unix_ms INTEGER NOT NULL,
+        sum INTEGER NOT NULL,
+        UNIQUE (namespace, agent, key)) STRICT""",
+    "CREATE INDEX messages_by_taker ON messages (namespace, agent, taker, number)",
+    "CREATE INDEX messages_taken ON messages (taken_unix_ms) WHERE taken_unix_ms > 0",
+    """CREATE TABLE schedules (
+        number INTEGER PRIMARY KEY,
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, name TEXT NOT NULL, workflow TEXT NOT NULL,
+        arguments BLOB NOT NULL, cron TEXT NOT NULL, timezone TEXT NOT NULL, actor TEXT NOT NULL,
+        due_unix_ms INTEGER NOT NULL, last_run INTEGER NOT NULL, sum INTEGER NOT NULL,
+        UNIQUE (namespace, agent, name)) STRICT""",
+    "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number)",
+)
+
+_OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
+_OF_AGENTS: Final = ("runs", "messages", "schedules")
+_AGENT: Final = "namespace = ? AND agent = ?"
+_WORK: Final = "namespace = ? AND workflow = ? AND agent >= ? AND agent < ?"
+_IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
+_CHANGED_KEPT: Final = 10_000
+"""Beyond this many changed agents that nobody has asked for, all count as changed."""
+
+
+class _Counters(NamedTuple):
+    last_number: int = 0
+    last_event: int = 0
+    is_paused: int = 0
+
+
+class RunFilter(NamedTuple):
+    """Selects runs for a listing. Empty fields select all. `agent` is a full name, and replaces `prefix`."""
+
+    namespace: str
+    prefix: str = ""
+    agent: str = ""
+    workflow: str = ""
+    statuses: Sequence[int] = ()
+
+
+class SqlWorkflowTables:
+    """SQLite implementation of `tallystick_node.core.workflows.records.WorkflowTables`, and the queries of the API.
+
+    Args:
+        flush: writes buffered rows to the database.
+    """
+
+    def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
+        self._sql = sql
+        self._flush = flush
+        self._counters = _Counters()
+        self._changes: list[bytes] = []
+        self._changed_agents: dict[Target, None] | None = {}
+        self.exist = False
+
+    def reset(self) -> None:
+        """Load what is kept in memory from the database."""
+        self.exist = self._sql.format >= WORKFLOWS_FORMAT
+        rows = self._select("workflows", "")
+        self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
+        self._changes.clear()
+
+    def create(self) -> None:
+        if not self.exist:
+            for statement in WORKFLOW_TABLES:
+                self._sql.execute(statement)
+            self._sql.execute(f"PRAGMA user_version = {WORKFLOWS_FORMAT}")
+            self.exist = True
+
+    @property
+    def is_paused(self) -> bool:
+        return bool(self._counters.is_paused)
+
+    def set_paused(self, *, is_paused: bool) -> None:
+        self._counters = self._counters._replace(is_paused=int(is_paused))
+        self._put("workflows", (1, *self._counters))
+        self._changed_agents = None
+
+    def next_number(self) -> int:
+        self._counters = self._counters._replace(last_number=self._counters.last_number + 1)
+        return self._counters.last_number
+
+    def end_command(self, position: int) -> bytes | None:
+        if not self._changes:
+            return None
+        self._flush()
+        self._sql.execute("DELETE FROM events WHERE position = ?", (self._counters.last_event,))
+        self._counters = self._counters._replace(last_event=position)
+        self._put("workflows", (1, *self._counters))
+        hash_ = hashlib.sha256(b"".join(self._changes)).digest()
+        self._changes.clear()
+        return hash_
+
+    def take_changed_agents(self) -> Sequence[Target] | None:
+        """Return the agents whose rows have changed since the last call; None if that may be any."""
+        changed, self._changed_agents = self._changed_agents, {}
+        return None if changed is None else list(changed)
+
+    # Runs.
+
+    def run(self, target: Target, run_id: str) -> RunRecord | None:
+        return self._run(f"WHERE {_AGENT} AND id = ?", *target[:2], run_id)
+
+    def run_numbered(self, number: int) -> RunRecord | None:
+        return self._run("WHERE number = ?", number) if number else None
+
+    def run_with_token(self, token: str) -> RunRecord | None:
+        return self._run("WHERE token = ?", token)
+
+    def newest_like(self, target: Target, fingerprint: bytes) -> RunRecord | None:
+        unended = self._run(f"{_IN_QUEUE} AND fingerprint = ? ORDER BY number LIMIT 1", *target[:2], fingerprint)
+        newest = f"INDEXED BY runs_by_arguments WHERE {_AGENT} AND fingerprint = ? ORDER BY number DESC LIMIT 1"
+        return unended or self._run(newest, *target[:2], fingerprint)
+
+    def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
+        return self._runs(f"{_IN_QUEUE} ORDER BY has_turn DESC, due_unix_ms, number LIMIT ?", *target[:2], limit)
+
+    def count_unended(self, target: Target) -> int:
+        return self._number(f"SELECT count(*) FROM runs {_IN_QUEUE}", *target[:2])
+
+    def last_due_unix_ms(self, target: Target) -> int:
+        which = f"{_IN_QUEUE} AND has_turn = 0 AND is_delayed = 0"
+        return self._number(f"SELECT due_unix_ms FROM runs {which} ORDER BY due_unix_ms DESC LIMIT 1", *target[:2])
+
+    def ready_of(self, target: Target) -> RunRecord | None:
+        return self._run(f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND ready_unix_ms > 0", *target[:2])
+
+    def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
+        index = "runs_ready_by_agent" if work.agent else "runs_ready"
+        which = f"INDEXED BY {index} WHERE {_WORK} AND ready_unix_ms > 0 AND ready_unix_ms <= ?"
+        found = [
+            run
+            for names in _names_of(work)
+            for run in self._runs(f"{which} ORDER BY ready_unix_ms, number LIMIT ?", *names, until_unix_ms, limit)
+        ]
+        return sorted(found, key=lambda run: (run.ready_unix_ms, run.number))[:limit]
+
+    def claimed(self, holder: str, claim: str) -> Sequence[RunRecord]:
+        return self._runs("WHERE status = 2 AND holder = ? AND claim = ? ORDER BY number", holder, claim)
+
+    def cancelled_of(self, holder: str) -> Sequence[RunRecord]:
+        """Return the runs that a worker executes and that are to be cancelled."""
+        return self._runs("WHERE status = 2 AND holder = ? AND cancel > 0 ORDER BY number", holder)
+
+    def holders(self, namespace: str, limit: int) -> Sequence[str]:
+        """Return the workers that execute runs."""
+        query = "SELECT DISTINCT holder FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ? LIMIT ?"
+        return [row[0] for row in self._sql.rows(query, (namespace, limit))] if self.exist else []
+
+    def unended_children(self, number: int) -> Sequence[RunRecord]:
+        return self._runs("WHERE status < 4 AND parent > 0 AND parent = ? ORDER BY number", number)
+
+    def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
+        which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
+        order = "ORDER BY ended_unix_ms, number LIMIT ?"
+        return self._runs(f"INDEXED BY {which} status >= 4 AND ended_unix_ms < ? {order}", before_unix_ms, limit)
+
+    def listed(self, wanted: RunFilter, below: int, limit: int) -> tuple[Sequence[RunRecord], int]:
+        """Look at the newest `limit` runs below a number. Return those that match, and where to continue, or 0."""
+        scope: list[tuple[str, tuple[Value, ...]]] = [
+            ("runs_by_status WHERE namespace = ? AND status = ?", (wanted.namespace, int(status)))
+            for status in dict.fromkeys(wanted.statuses or RunStatus)
+        ]
+        if wanted.agent:
+            scope = [(f"runs_by_agent WHERE {_AGENT}", (wanted.namespace, wanted.agent))]
+        order = "AND number < ? ORDER BY number DESC LIMIT ?"
+        seen = [
+            run
+            for which, values in scope
+            for run in self._runs(f"INDEXED BY {which} {order}", *values, below or MAX_INTEGER, limit + 1)
+        ]
+        seen.sort(reverse=True)
+        matching = [
+            run
+            for run in seen[:limit]
+            if run.agent.startswith(wanted.prefix)
+            and wanted.workflow in ("", run.workflow)
+            and (not wanted.statuses or run.status in wanted.statuses)
+        ]
+        return matching, seen[limit - 1].number if len(seen) > limit else 0
+
+    def count_unended_by_status(self) -> dict[RunStatus, int]:
+        """Count the unended runs of all namespaces."""
+        query = "SELECT status, count(*) FROM runs INDEXED BY runs_by_status WHERE status < 4 GROUP BY status"
+        return {RunStatus(status): count for status, count in self._sql.rows(query)} if self.exist else {}
+
+    def save_run(self, run: RunRecord) -> None:
+        self._put("runs", tuple([int(each) if isinstance(each, int) else each for each in run]))
+        self._note(run.target)
+
+    def remove_run(self, run: RunRecord) -> None:
+        for table in _OF_RUNS:
+            self._delete(table, "run = ?", run.number)
+        self._delete("runs", "number = ?", run.number)
+        self._note(run.target)
+
+    def remove_agent(self, target: Target) -> Sequence[int]:
+        names = target[:2]
+        if not any(self._number(f"SELECT 1 FROM {table} WHERE {_AGENT} LIMIT 1", *names) for table in _OF_AGENTS):
+            return ()
+        unended = [run.number for run in self.unended(target, MAX_INTEGER)]
+        for table in _OF_RUNS:
+            self._delete(table, f"run IN (SELECT number FROM runs WHERE {_AGENT})", *names)
+        for table in _OF_AGENTS:
+            self._delete(table, _AGENT, *names)
+        self._note(target)
+        return unended
+
+    def text(self, number: int, which: Text) -> bytes:
+        rows = self._select("run_texts", "WHERE run = ? AND which = ?", number, int(which))
+        return bytes(rows[0][2]) if rows else b""
+
+    def save_text(self, number: int, which: Text, text: bytes) -> None:
+        self._put("run_texts", (number, int(which), text))
+
+    def waits(self, number: int) -> Sequence[Wait]:
+        rows = self._select("run_waits", "WHERE run = ? ORDER BY kind, name", number)
+        return [Wait(WaitKind(kind), name) for _, kind, name, _ in rows]
+
+    def save_waits(self, run: RunRecord, waits: Sequence[Wait]) -> None:
+        self._delete("run_waits", "run = ?", run.number)
+        for kind, name in waits:
+            self._put("run_waits", (run.number, int(kind), name, run.namespace))
+
+    def waiting_for(self, namespace: str, wait: Wait) -> Sequence[RunRecord]:
+        numbers = "SELECT run FROM run_waits WHERE namespace = ? AND kind = ? AND name = ?"
+        return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", namespace, int(wait.kind), wait.name)
+
+    # Output.
+
+    def output(self, number: int, after_seq: int, limit: int, max_bytes: int) -> list[tuple[int, OutputEvent]]:
+        """Return the next events with their numbers. The last one may pass `max_bytes`."""
+        found = []
+        query = "SELECT * FROM run_output WHERE run = ? AND seq > ? ORDER BY seq LIMIT ?"
+        with closing(self._sql.each(query, (number, after_seq, limit))) as rows:
+            for row in rows:
+                _, seq, kind, step, attempt, value = _checked(self._sql, "run_output", row)
+                found.append((seq, OutputEvent(OutputKind(kind), step, attempt, value)))
+                if (max_bytes := max_bytes - len(value)) < 0:
+                    break
+        return found
+
+    def add_output(self, number: int, seq: int, event: OutputEvent) -> None:
+        self._put("run_output", (number, seq, int(event.kind), *event[1:]))
+
+    def has_output(self, number: int, step: str, kind: OutputKind) -> bool:
+        query = "SELECT 1 FROM run_output WHERE run = ? AND step = ? AND kind = ? LIMIT 1"
+        return bool(self._number(query, number, step, int(kind)))
+
+    def remove_output(self, number: int, step: str | None = None) -> None:
+        if step is None:
+            self._delete("run_output", "run = ?", number)
+        else:
+            self._delete("run_output", "run = ? AND step = ? AND kind = ?", number, step, int(OutputKind.VALUE))
+
+    # Inboxes.
+
+    def message(self, target: Target, key: str) -> Message | None:
+        return self._message(f"WHERE {_AGENT} AND key = ?", *target[:2], key)
+
+    def first_message(self, target: Target) -> Message | None:
+        return self.taken_by(target, "")
+
+    def count_messages(self, target: Target) -> int:
+        return self._number(f"SELECT count(*) FROM messages WHERE {_AGENT} AND taker = ''", *target[:2])
+
+    def taken_by(self, target: Target, taker: str) -> Message | None:
+        which = f"INDEXED BY messages_by_taker WHERE {_AGENT} AND taker = ? ORDER BY number LIMIT 1"
+        return self._message(which, *target[:2], taker)
+
+    def taken(self, before_unix_ms: int, limit: int) -> Sequence[Message]:
+        which = "WHERE taken_unix_ms > 0 AND taken_unix_ms < ? ORDER BY taken_unix_ms, number LIMIT ?"
+        return [Message(*row) for row in self._select("messages", which, before_unix_ms, limit)]
+
+    def save_message(self, message: Message) -> None:
+        self._put("messages", message)
+        self._note(Target(message.namespace, message.agent))
+
+    def remove_message(self, message: Message) -> None:
+        self._delete("messages", "number = ?", message.number)
+
+    # Schedules.
+
+    def schedule(self, target: Target, name: str) -> Schedule | None:
+        return next(iter(self._schedules(f"WHERE {_AGENT} AND name = ?", *target[:2], name)), None)
+
+    def count_schedules(self, target: Target) -> int:
+        return self._number(f"SELECT count(*) FROM schedules WHERE {_AGENT}", *target[:2])
+
+    def schedules(self, namespace: str, prefix: str, after: tuple[str, str], limit: int) -> Sequence[Schedule]:
+        """Return the schedules after an agent and a name, in that order."""
+        which = (
+            "WHERE namespace = ? AND agent >= ? AND agent < ? AND (agent, name) > (?, ?) ORDER BY agent, name LIMIT ?"
+        )
+        return self._schedules(which, namespace, max(prefix, after[0]), prefix + AFTER_ANY_NAME, *after, limit)
+
+    def due_schedules(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[Schedule]:
+        """Return the schedules that are due until a time, the earliest first."""
+        which = f"INDEXED BY schedules_due WHERE {_WORK} AND due_unix_ms <= ? ORDER BY due_unix_ms, number LIMIT ?"
+        found = [each for names in _names_of(work) for each in self._schedules(which, *names, until_unix_ms, limit)]
+        return sorted(found, key=lambda each: (each.due_unix_ms, each.number))[:limit]
+
+    def save_schedule(self, schedule: Schedule) -> None:
+        self._put("schedules", schedule)
+        self._note(Target(schedule.namespace, schedule.agent))
+
+    def remove_schedule(self, schedule: Schedule) -> None:
+        self._delete("schedules", "number = ?", schedule.number)
+
+    def _runs(self, which: str, *values: Value) -> list[RunRecord]:
+        return [
+            run._replace(
+                status=RunStatus(run.status),
+                cancel=Cancel(run.cancel),
+                is_delayed=bool(run.is_delayed),
+                has_turn=bool(run.has_turn),
+            )
+            for run in map(RunRecord._make, self._select("runs", which, *values))
+        ]
+
+    def _run(self, which: str, *values: Value) -> RunRecord | None:
+        return next(iter(self._runs(which, *values)), None)
+
+    def _message(self, which: str, *values: Value) -> Message | None:
+        return next(map(Message._make, self._select("messages", which, *values)), None)
+
+    def _schedules(self, which: str, *values: Value) -> list[Schedule]:
+        return [Schedule(*row) for row in self._select("schedules", which, *values)]
+
+    def _select(self, table: str, which: str, *values: Value) -> list[list[Any]]:
+        """Return rows without their checksums, which are verified."""
+        rows = self._sql.rows(f"SELECT * FROM {table} {which}", values) if self.exist else ()
+        return [_checked(self._sql, table, row) for row in rows]
+
+    def _number(self, query: str, *values: Value) -> int:
+        row = self._sql.row(query, values) if self.exist else None
+        return 0 if row is None else int(row[0])
+
+    def _put(self, table: str, row: Sequence[Value]) -> None:
+        total = row_sum(*row)
+        self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
+        self._changes.append(b"+%b %d" % (table.encode(), total))
+
+    def _delete(self, table: str, which: str, *values: Value) -> None:
+        self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
+        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*values)))
+
+    def _note(self, target: Target) -> None:
+        if self._changed_agents is not None:
+            self._changed_agents[target] = None
+            if len(self._changed_agents) > _CHANGED_KEPT:
+                self._changed_agents = None
+
+
+def pause_workflows(sql: SqliteConnection) -> None:
+    """Keep the runs and schedules of a restored database from starting. They may have finished long ago."""
+    tables = SqlWorkflowTables(sql, lambda: None)
+    tables.reset()
+    if tables.exist:
+        tables.set_paused(is_paused=True)
+
+
+def check_workflows(sql: SqliteConnection) -> None:
+    """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
+    if sql.format < WORKFLOWS_FORMAT:
+        return
+    for table in ("workflows", *_OF_AGENTS, *_OF_RUNS):
+        with closing(sql.each(f"SELECT * FROM {table}")) as rows:
+            for row in rows:
+                _checked(sql, table, row)
+    unpaired = [
+        "runs WHERE NOT EXISTS (SELECT 1 FROM run_texts WHERE run = number AND which = 1)",
+        *(f"{table} WHERE run NOT IN (SELECT number FROM runs)" for table in _OF_RUNS),
+        *(f"{table} WHERE (namespace, agent) NOT IN (SELECT namespace, agent FROM logs)" for table in _OF_AGENTS),
+    ]
+    for which in unpaired:
+        if sql.row(f"SELECT 1 FROM {which} LIMIT 1") is not None:
+            raise DatabaseDamagedError(sql.path, f"a row of {which.split()[0]} has no matching row in another table")
+
+
+def _checked(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[Any]:
+    *columns, stored = row
+    check_sum(sql.path, f"a row of {table}", stored, *columns)
+    return columns
+
+
+def _names_of(work: Work) -> list[tuple[str, str, str, str]]:
+    """Return the values of `_WORK` for each workflow."""
+    first = work.agent or work.prefix
+    end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
+    return [(work.namespace, workflow, first, end) for workflow in dict.fromkeys(work.workflows)]
