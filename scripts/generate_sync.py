@@ -42,6 +42,8 @@ CLASSES: Final = (
     ("tallystick.agents.append_stream", "PendingAppend"),
     ("tallystick.leases.lease", "Lease"),
     ("tallystick.runs.pause", "Pause"),
+    ("tallystick.workflows.handle", "RunHandle"),
+    ("tallystick.workflows.worker", "Worker"),
     ("tallystick.teams.transaction", "TeamTransaction"),
     ("tallystick.teams.team", "Team"),
     ("tallystick.schemas.registry", "Schemas"),
@@ -72,7 +74,7 @@ LOOSE: Final = {("ListView", "__setitem__"): "index, assignment"}
 """Overloaded methods whose pairs of types their own signature cannot say."""
 BASES: Final = (("tallystick.contexts.views.root", "View"),)
 """Base classes, whose public methods the twins of their subclasses have too."""
-COLLECTIONS: Final = frozenset({"Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
+COLLECTIONS: Final = frozenset({"Generic", "Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
 """Bases that twins have too."""
 SKIPPED: Final = frozenset(
     {("Client", "outside"), ("Client", "runtime"), ("Context", "doc"), ("Pause", "renewed_while_blocked")}
@@ -86,7 +88,10 @@ CALLED_HERE: Final = {
     ("Payloads", "save"): ("progress",),
 }
 """Methods that call what the caller hands in, on the caller's own thread, and the parameters that those are."""
-BY_HAND: Final = {("Agent", "run"): ("run_sync", "tallystick._blocking.run")}
+BY_HAND: Final = {
+    ("Agent", "run"): ("run_sync", "tallystick._blocking.run"),
+    ("Client", "worker"): ("sync_worker", "tallystick._blocking.run"),
+}
 """Methods whose twin is a function, with its module: it gets the twin, the portal and the inner object first."""
 PLAIN: Final = {("Agent", "run"): ("Awaitable[ResultT]", "ResultT")}
 """What a signature says of functions that are coroutine functions for the asyncio client alone, and in the twin."""
@@ -160,8 +165,9 @@ def _class(node: ast.ClassDef, used: set[str]) -> str:
     bases = [base for base in node.bases if _base_name(base) in COLLECTIONS]
     used.update(name for base in bases for name in _names(base))
     head = f"({', '.join(map(ast.unparse, bases))})" if bases else ""
+    parameters = head.strip("()").removeprefix("Generic") if head.startswith("(Generic") else ""
     text = f"class {twin}{head}:\n{_docstring(node, 4)}\n"
-    text += f"    def __init__(self, portal: Portal, inner: {node.name}) -> None:\n"
+    text += f"    def __init__(self, portal: Portal, inner: {node.name}{parameters}) -> None:\n"
     text += "        self._portal = portal\n        self._inner = inner\n"
     functions = [item for item in node.body if isinstance(item, Function)]
     if any(item.name == "__aenter__" for item in functions):
@@ -236,8 +242,9 @@ def _returned(annotation: ast.expr, inner: str, used: set[str]) -> tuple[str, st
         used.update(_names(item.elts[0]))
         return f"SyncIterator[{ast.unparse(item.elts[0])}]", f"return SyncIterator(self._portal, {inner})"
     text = ast.unparse(annotation)
-    if text in _TWINS:
-        return _TWINS[text], f"return {_TWINS[text]}(self._portal, {inner})"
+    if (name := _base_name(annotation)) in _TWINS:
+        used.update(_names(annotation.slice) if isinstance(annotation, ast.Subscript) else ())
+        return _TWINS[name] + text.removeprefix(name), f"return {_TWINS[name]}(self._portal, {inner})"
     used.update(_names(annotation))
     return text, inner if text == "None" else f"return {inner}"
 

@@ -166,6 +166,21 @@ if TYPE_CHECKING:
     from tallystick.teams.values import TeamCheckpoint as TeamCheckpoint
     from tallystick.teams.values import TeamState as TeamState
     from tallystick.teams.values import Transacted as Transacted
+    from tallystick.workflows.decorator import Workflow as Workflow
+    from tallystick.workflows.decorator import workflow as workflow
+    from tallystick.workflows.emit import emit as emit
+    from tallystick.workflows.emit import usage as usage
+    from tallystick.workflows.handle import RunHandle as RunHandle
+    from tallystick.workflows.values import Cancelled as Cancelled
+    from tallystick.workflows.values import OutputEvent as OutputEvent
+    from tallystick.workflows.values import RunCancelled as RunCancelled
+    from tallystick.workflows.values import RunInfo as RunInfo
+    from tallystick.workflows.values import RunName as RunName
+    from tallystick.workflows.values import RunStatus as RunStatus
+    from tallystick.workflows.values import ScheduleInfo as ScheduleInfo
+    from tallystick.workflows.values import Suspended as Suspended
+    from tallystick.workflows.values import WorkersLost as WorkersLost
+    from tallystick.workflows.worker import Worker as Worker
 
 # Each is imported on first use, so that programs that need only the errors, such as the node, do not load gRPC.
 _SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "secrets", "steps", "sync"})
@@ -217,6 +232,12 @@ _EXPORTS: Final = (
     ("tallystick.teams.team", "Team"),
     ("tallystick.teams.transaction", "TeamTransaction"),
     ("tallystick.teams.values", "TeamCheckpoint TeamState Transacted"),
+    ("tallystick.workflows.decorator", "Workflow workflow"),
+    ("tallystick.workflows.emit", "emit usage"),
+    ("tallystick.workflows.handle", "RunHandle"),
+    ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunInfo RunName RunStatus"),
+    ("tallystick.workflows.values", "ScheduleInfo Suspended WorkersLost"),
+    ("tallystick.workflows.worker", "Worker"),
 )
 _HOMES: Final = {name: module for module, names in _EXPORTS for name in names.split()}
 

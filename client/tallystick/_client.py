@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tallystick._cluster.listings import list_agents, list_leases, list_namespaces
 from tallystick._cluster.members import Members
@@ -40,6 +40,7 @@ from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Invalid
+from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
@@ -53,7 +54,12 @@ from tallystick.secrets.sources import SecretSource
 from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import TeamTransaction
-from tallystick.v1 import branch_pb2, context_pb2, state_pb2
+from tallystick.v1 import branch_pb2, common_pb2, context_pb2, state_pb2
+from tallystick.workflows.decorator import Workflow, stored_call
+from tallystick.workflows.execution import Blocking
+from tallystick.workflows.store import WorkflowStore, start_request
+from tallystick.workflows.values import RunInfo, ScheduleInfo
+from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
     from tallystick._model.cursor import Cursor
@@ -180,7 +186,7 @@ class Client:
         )
         self._calls.store_keys, self._calls.guard = keys, _guard_of(entries, self._calls, redact=redact)
         self._secrets = Secrets(self._calls, entries)
-        self._calls.renewals = Renewals(self._calls)
+        self._calls.renewals, self._calls.client = Renewals(self._calls), self
         if folder is not None:
             from tallystick._folder.holders import HolderLocks
 
@@ -192,6 +198,7 @@ class Client:
         self._consistency = consistency
         self._actor = actor
         self._questions = Questions(self._calls, namespace, self.agent)
+        self._workflows = WorkflowStore(self._calls, namespace, actor)
         self._writers = WriterIdClient(self._calls, namespace=namespace, actor=actor)
         self._data_folder = Path(data_folder) if data_folder is not None else None
 
@@ -620,6 +627,63 @@ class Client:
         """
         await self._questions.withdraw_one(agent, id, idempotency_key)
 
+    # Workflows
+
+    def worker(
+        self,
+        *workflows: Workflow[Any],
+        concurrency: int = CONCURRENCY,
+        prefix: str = "",
+        ttl_s: float = DEFAULT_TTL_S,
+        grace_s: float = GRACE_S,
+    ) -> Worker:
+        """Execute the runs of these workflows within a block: `async with client.worker(turn): ...`.
+
+        Workers in any number of processes share the runs, and take over those of a worker that has died.
+
+        Args:
+            concurrency: how many runs it executes at the same time. A run that only waits gives up its place.
+            prefix: only for the agents whose names begin with this. It needs the rights `read` and `write` there.
+            ttl_s: duration of its leases. In a cluster, the runs of a dead worker continue after this time.
+            grace_s: how long leaving the block waits for the steps in progress.
+
+        Raises:
+            Invalid: a workflow is not of the client's kind: the asyncio client runs coroutine functions, the blocking
+                one plain functions.
+        """
+        return self._worker(workflows, None, concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
+
+    def runs(
+        self,
+        *,
+        status: str | Iterable[str] | None = None,
+        workflow: Workflow[Any] | str = "",
+        prefix: str = "",
+        agent: str = "",
+    ) -> AsyncGenerator[RunInfo, None]:
+        """Yield the runs of workflows, the newest first, without their arguments and results.
+
+        Example:
+            async for run in client.runs(status="failed"):
+                await client.agent(run.agent).get_run(run.id).retry()
+
+        Args:
+            status: one or several of "queued", "running", "waiting", "done", "failed" and "cancelled".
+            prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
+        """
+        return self._workflows.runs(prefix, agent, workflow if isinstance(workflow, str) else workflow.name, status)
+
+    def schedules(self, *, prefix: str = "") -> AsyncGenerator[ScheduleInfo, None]:
+        """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
+        return self._workflows.schedules(prefix)
+
+    async def resume_runs(self) -> bool:
+        """Let the runs and schedules of a restored store start again, in all namespaces. Return whether they were held.
+
+        A restore holds them back, since they may have finished after the backup was taken.
+        """
+        return await self._workflows.resume()
+
     # Shared contexts
 
     def context(
@@ -765,6 +829,25 @@ class Client:
         """
         self._calls.use_loop()
         await shield(self._close())
+
+    def _worker(self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any) -> Worker:
+        return Worker(self._workflows, workflows, blocking=blocking, **options)
+
+    async def _run_workflow(
+        self,
+        ref: common_pb2.AgentRef,
+        workflow: Workflow[Any],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        *,
+        resume: bool,
+        ttl_s: float,
+        blocking: Blocking | None = None,
+    ) -> object:
+        name, arguments = stored_call(workflow, args, kwargs)
+        request = start_request(ref, name, None, None, None, "queue" if resume else "interrupt")
+        request.continues = resume
+        return await run_here(self._workflows, workflow, request, arguments, ttl_s, blocking)
 
     def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
         return PagedRead(self._calls, consistency or self._consistency, timeout_s)

@@ -32,11 +32,11 @@ from datetime import datetime
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, overload
+from typing import Any, Generic, Literal, Self, overload
 
 from tallystick import _client
 from tallystick._blocking.portal import Portal, SyncIterator
-from tallystick._blocking.run import run_sync
+from tallystick._blocking.run import run_sync, sync_worker
 from tallystick._client import DEFAULT_TIMEOUT_S, STATUS_TIMEOUT_S, Client
 from tallystick._cluster.members import Members
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
@@ -62,7 +62,7 @@ from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
 from tallystick._rpc.tls import TLS
 from tallystick.access import Access, AccessRules, Caller
-from tallystick.agents.agent import DEFAULT_TAIL, Agent, ResultT
+from tallystick.agents.agent import DEFAULT_TAIL, Agent
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.timeline import Timeline
 from tallystick.contexts.changes import Change
@@ -117,7 +117,6 @@ from tallystick.runs.questions import Question
 from tallystick.runs.step_values import Step, StepError
 from tallystick.runs.steps import BegunStep, StepOperations, Steps
 from tallystick.runs.turn import OnOpen, Turn
-from tallystick.schemas.bulk_migration import CONCURRENCY
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.schemas.migration_results import Brought, MigrationReport, OnProgress
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot
@@ -128,6 +127,11 @@ from tallystick.secrets.subject_keys import SubjectKeys
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import AgentLike, TeamTransaction, TransactionPart
 from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
+from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.handle import ResultT, RunHandle
+from tallystick.workflows.store import Duration, IfBusy
+from tallystick.workflows.values import OutputEvent, RunInfo, RunStatus, ScheduleInfo
+from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker
 
 
 def connect(
@@ -611,6 +615,75 @@ class SyncClient:
         """
         self._portal.run(self._inner.withdraw(id, agent=agent, idempotency_key=idempotency_key))
 
+    def worker(
+        self,
+        *workflows: Workflow[Any],
+        concurrency: int = CONCURRENCY,
+        prefix: str = "",
+        ttl_s: float = DEFAULT_TTL_S,
+        grace_s: float = GRACE_S,
+    ) -> SyncWorker:
+        """Execute the runs of these workflows within a block: `with client.worker(turn): ...`.
+
+        Workers in any number of processes share the runs, and take over those of a worker that has died.
+
+        Args:
+            concurrency: how many runs it executes at the same time. A run that only waits gives up its place.
+            prefix: only for the agents whose names begin with this. It needs the rights `read` and `write` there.
+            ttl_s: duration of its leases. In a cluster, the runs of a dead worker continue after this time.
+            grace_s: how long leaving the block waits for the steps in progress.
+
+        Raises:
+            Invalid: a workflow is not of the client's kind: the asyncio client runs coroutine functions, the blocking
+                one plain functions.
+        """
+        return SyncWorker(
+            self._portal,
+            sync_worker(
+                self,
+                self._portal,
+                self._inner,
+                *workflows,
+                concurrency=concurrency,
+                prefix=prefix,
+                ttl_s=ttl_s,
+                grace_s=grace_s,
+            ),
+        )
+
+    def runs(
+        self,
+        *,
+        status: str | Iterable[str] | None = None,
+        workflow: Workflow[Any] | str = "",
+        prefix: str = "",
+        agent: str = "",
+    ) -> SyncIterator[RunInfo]:
+        """Yield the runs of workflows, the newest first, without their arguments and results.
+
+        Example:
+            for run in client.runs(status="failed"):
+                client.agent(run.agent).get_run(run.id).retry()
+
+        Args:
+            status: one or several of "queued", "running", "waiting", "done", "failed" and "cancelled".
+            prefix, agent: only those of the agents whose names begin with this, or of the agent with this name.
+        """
+        return SyncIterator(
+            self._portal, self._inner.runs(status=status, workflow=workflow, prefix=prefix, agent=agent)
+        )
+
+    def schedules(self, *, prefix: str = "") -> SyncIterator[ScheduleInfo]:
+        """Yield the schedules of the agents whose names begin with `prefix`, ordered by agent and name."""
+        return SyncIterator(self._portal, self._inner.schedules(prefix=prefix))
+
+    def resume_runs(self) -> bool:
+        """Let the runs and schedules of a restored store start again, in all namespaces. Return whether they were held.
+
+        A restore holds them back, since they may have finished after the backup was taken.
+        """
+        return self._portal.run(self._inner.resume_runs())
+
     def context(
         self,
         name: str,
@@ -778,6 +851,11 @@ class SyncAgent:
     def branch(self) -> str:
         """The branch that this object reads."""
         return self._inner.branch
+
+    @property
+    def client(self) -> SyncClient:
+        """The client that this object came from. A workflow reaches other agents and contexts through it."""
+        return SyncClient(self._portal, self._inner.client)
 
     @property
     def observed(self) -> Observed:
@@ -1550,6 +1628,9 @@ class SyncAgent:
         The run holds the agent's lease; it waits without a time limit while another process has it. In a program of
         `supervise`, or in a block of `lease`, it uses that one.
 
+        A `tallystick.workflow` is stored as `start` stores it, and this process is its worker until it has ended. That
+        continues the agent's unended run with these arguments, or retries the newest one if it has failed.
+
         Args:
             args, kwargs: JSON, or what Pydantic converts to it.
             resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
@@ -1685,6 +1766,125 @@ class SyncAgent:
             RuntimeError: the agent has no run.
         """
         self._inner.use_run()
+
+    def start(
+        self,
+        workflow: Workflow[ResultT] | str,
+        /,
+        *args: object,
+        id: str | None = None,
+        at: datetime | Duration | None = None,
+        timeout: Duration | None = None,
+        if_busy: IfBusy = "queue",
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]:
+        """Store a run of a workflow for this agent, and return its handle. A worker executes it (`Client.worker`).
+
+        An agent executes one run at a time, in the order in which they became due. Inside a workflow, the run is
+        started only once and becomes a child.
+
+        Example:
+            run = client.agent("chat/ann").start(turn, "Hello", id=request_id)
+            print(run.result())
+
+        Args:
+            workflow: the workflow, or its name.
+            args, kwargs: JSON, or what Pydantic converts to it.
+            id: the same id returns the same run, for as long as that is kept. The default is a new one.
+            at: the run is due at this time, which needs a time zone, or after this `timedelta` or these seconds.
+            timeout: the run is cancelled if it has not ended this long after a worker first took it.
+            if_busy: what happens if the agent has a run that is due or has begun. "queue" waits behind it, "reject"
+                raises `Conflict`, and "interrupt" cancels it.
+
+        Raises:
+            Invalid: `KEY_REUSED`, the id belongs to a run of another workflow or with other arguments.
+            Conflict: `AGENT_BUSY`, with "reject".
+            QuotaExceeded: the agent has 1,000 runs that have not ended.
+            Undecided: repeat the call with `id=error.metadata["idempotency_key"]`.
+        """
+        return SyncRunHandle(
+            self._portal,
+            self._portal.run(
+                self._inner.start(workflow, *args, id=id, at=at, timeout=timeout, if_busy=if_busy, **kwargs)
+            ),
+        )
+
+    def get_run(self, id: str) -> SyncRunHandle[Any]:
+        """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""
+        return SyncRunHandle(self._portal, self._inner.get_run(id))
+
+    def send(self, message: object, *, key: str | None = None) -> None:
+        """Add a message to the agent's inbox, where it stays until a run calls `receive`. This needs no lease.
+
+        Args:
+            message: JSON of at most 512 KiB, or what Pydantic converts to it; not None.
+            key: a second message with the same key is dropped, for 30 days after the first one was taken.
+
+        Raises:
+            QuotaExceeded: the inbox has 1,000 messages.
+            Undecided: repeat the call with `key=error.metadata["idempotency_key"]`.
+        """
+        self._portal.run(self._inner.send(message, key=key))
+
+    def receive(self, *, timeout_s: float | None = None) -> JSON:
+        """In a workflow of this agent, take the oldest message of its inbox. Each message is taken once.
+
+        Example:
+            while message := agent.receive(timeout_s=0):
+                agent.append(ops.append("/messages", message))
+
+        Args:
+            timeout_s: how long to wait for one, counted across restarts. With 0, only look.
+
+        Returns:
+            The message, or None after the timeout.
+        """
+        return self._portal.run(self._inner.receive(timeout_s=timeout_s))
+
+    def sleep(self, until: datetime | Duration, /) -> None:
+        """In a workflow of this agent, wait for a `timedelta`, for some seconds, or until a time with a time zone.
+
+        The time is stored, so a restart doesn't change it. A run that sleeps for long holds no worker.
+        """
+        self._portal.run(self._inner.sleep(until))
+
+    def now(self) -> datetime:
+        """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time."""
+        return self._portal.run(self._inner.now())
+
+    def random_id(self) -> str:
+        """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones."""
+        return self._portal.run(self._inner.random_id())
+
+    def schedule(
+        self,
+        name: str,
+        workflow: Workflow[Any] | str,
+        /,
+        *args: object,
+        cron: str,
+        timezone: str = "UTC",
+        **kwargs: object,
+    ) -> ScheduleInfo:
+        """Start a run of a workflow for this agent at regular times. Setting a name again replaces its schedule.
+
+        Times that were missed start one run together, and none is added while the last one has not ended.
+
+        Example:
+            agent.schedule("morning", summarize, "inbox", cron="0 7 * * MON-FRI", timezone="Europe/Berlin")
+
+        Args:
+            cron: minute, hour, day of the month, month and day of the week. A sixth field in front has the seconds.
+
+        Raises:
+            Invalid: the cron text or the time zone is not valid.
+            QuotaExceeded: the agent has 100 schedules.
+        """
+        return self._portal.run(self._inner.schedule(name, workflow, *args, cron=cron, timezone=timezone, **kwargs))
+
+    def unschedule(self, name: str) -> None:
+        """Delete a schedule of this agent, if it exists. The runs that it has started stay."""
+        self._portal.run(self._inner.unschedule(name))
 
     def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> SyncPause:
         """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
@@ -2998,6 +3198,131 @@ class SyncPause:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._portal.run(self._inner.__aexit__(kind, error, trace))
+
+
+class SyncRunHandle(Generic[ResultT]):
+    """One stored run. `Agent.start` and `Agent.get_run` return it, and any client can have one for the same run.
+
+    Every method raises `NotFound` (`RUN_NOT_FOUND`) if the run doesn't exist, or has been removed.
+    """
+
+    def __init__(self, portal: Portal, inner: RunHandle[ResultT]) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    @property
+    def agent(self) -> str:
+        """The name of the run's agent."""
+        return self._inner.agent
+
+    @property
+    def id(self) -> str:
+        """The id of the run, which is unique for its agent."""
+        return self._inner.id
+
+    def result(self, *, timeout_s: float | None = None) -> ResultT:
+        """Wait until the run has ended, and return its result or raise its error.
+
+        A workflow that waits here gives up its worker meanwhile, and remembers the outcome.
+
+        Args:
+            timeout_s: how long to wait. The run continues afterwards.
+
+        Raises:
+            RunCancelled: the run was cancelled.
+            WorkersLost: the run has lost more workers than its `max_recoveries`.
+            TimeoutError: it has not ended in time.
+            Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
+        """
+        return self._portal.run(self._inner.result(timeout_s=timeout_s))
+
+    def status(self) -> RunStatus:
+        """Return the status of the run: queued, running, waiting, done, failed or cancelled."""
+        return self._portal.run(self._inner.status())
+
+    def info(self) -> RunInfo:
+        """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
+        return self._portal.run(self._inner.info())
+
+    def cancel(self, *, force: bool = False) -> None:
+        """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
+
+        A queued run ends at once. Otherwise its code gets `asyncio.CancelledError`, or `tallystick.Cancelled` if it is
+        blocking, and the steps that it calls afterwards still run.
+
+        Args:
+            force: end the runs at once, without their workers. Nothing is cleaned up.
+        """
+        self._portal.run(self._inner.cancel(force=force))
+
+    def retry(self) -> None:
+        """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, the run has not failed.
+            Compacted: retention has removed a state that the run had read.
+        """
+        self._portal.run(self._inner.retry())
+
+    def output(self, *, after: int | str | None = None) -> SyncIterator[OutputEvent]:
+        """Yield what the run emits, each event once and in order, until an event of the kind "end".
+
+        Example:
+            for event in run.output(after=last_event_id):
+                if event.kind == "value":
+                    print(event.value, end="")
+
+        Args:
+            after: the `seq` of the last event that the reader has. It may be text, as from a `Last-Event-ID` header.
+
+        Raises:
+            Compacted: the run ended so long ago that its output has been removed.
+        """
+        return SyncIterator(self._portal, self._inner.output(after=after))
+
+
+class SyncWorker:
+    """Executes runs of workflows within its block: `with client.worker(turn): ...`. It can be used once.
+
+    Any number of workers, in any processes, can share the same workflows. Leaving the block lets the steps in progress
+    finish, and hands the runs back, so that another worker continues them.
+    """
+
+    def __init__(self, portal: Portal, inner: Worker) -> None:
+        self._portal = portal
+        self._inner = inner
+
+    def __enter__(self) -> Self:
+        self._portal.run(self._inner.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._portal.run(self._inner.__aexit__(kind, error, trace))
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    @property
+    def holder(self) -> str:
+        """The name of this worker, as `RunInfo.worker` and the leases of its agents show it."""
+        return self._inner.holder
+
+    def wait(self) -> None:
+        """Wait until the worker has stopped.
+
+        Raises:
+            Refused: it has stopped by itself, for example because it lost a right.
+        """
+        self._portal.run(self._inner.wait())
+
+    def stop(self) -> None:
+        """Claim no more runs, wait for the steps in progress, and hand the runs back. Leaving the block does this."""
+        self._portal.run(self._inner.stop())
 
 
 class SyncTeamTransaction:
@@ -4720,6 +5045,7 @@ __all__ = [
     "SyncPresence",
     "SyncRegisterView",
     "SyncRetention",
+    "SyncRunHandle",
     "SyncSchemas",
     "SyncSecrets",
     "SyncSetView",
@@ -4731,5 +5057,6 @@ __all__ = [
     "SyncTextView",
     "SyncTransaction",
     "SyncTurn",
+    "SyncWorker",
     "connect",
 ]

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from tallystick.errors import Invalid, Unavailable, Undecided
 from tallystick.runs.step_function import check_not_generator, is_async
+from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.execution import Blocking
 
 if TYPE_CHECKING:
     from tallystick._blocking.portal import Portal
+    from tallystick._client import Client
     from tallystick.agents.agent import Agent
-    from tallystick.sync import SyncAgent
+    from tallystick.sync import SyncAgent, SyncClient
+    from tallystick.workflows.worker import Worker
 
 ResultT = TypeVar("ResultT")
 
@@ -33,6 +38,11 @@ def run_sync(
     Raises:
         Invalid: it is a coroutine function.
     """
+    if isinstance(function, Workflow):
+        blocking = Blocking(partial(type(agent), portal), portal.submit)
+        run, ref = inner.client._run_workflow, inner._ref  # noqa: SLF001
+        ran = run(ref, function, args, kwargs, resume=resume, ttl_s=ttl_s, blocking=blocking)
+        return cast("ResultT", portal.run(ran))
     check_not_generator(function)
     if is_async(function):
         raise Invalid("the function of a run must be a plain one; for an `async def`, use tallystick.connect")
@@ -48,3 +58,11 @@ def run_sync(
         raise
     portal.run(block.__aexit__(None, None, None))
     return cast("ResultT", execution.result)
+
+
+def sync_worker(
+    client: SyncClient, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any
+) -> Worker:
+    """Return a worker that calls plain functions, each on a thread of its own and with a blocking agent."""
+    blocking_agent = type(client.agent("any"))  # That class is generated into a module that imports this one.
+    return inner._worker(workflows, Blocking(partial(blocking_agent, portal), portal.submit), **options)  # noqa: SLF001

@@ -32,6 +32,7 @@ from tallystick.v1 import common_pb2
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable
 
+    from tallystick._client import Client
     from tallystick._folder.holders import HolderLocks
     from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
     from tallystick.leases.renewals import Renewals
@@ -79,6 +80,8 @@ class Calls:
 
     renewals: Renewals
     """Set by the client, since `Renewals` needs this object."""
+    client: Client
+    """The client whose calls these are, for `Agent.client`."""
 
     def __init__(
         self,

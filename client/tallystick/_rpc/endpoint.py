@@ -40,6 +40,7 @@ from tallystick.v1 import (
     state_pb2_grpc,
     step_pb2_grpc,
     team_pb2_grpc,
+    workflow_pb2_grpc,
 )
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from tallystick.v1.state_pb2_grpc import StateServiceAsyncStub
     from tallystick.v1.step_pb2_grpc import StepServiceAsyncStub
     from tallystick.v1.team_pb2_grpc import TeamServiceAsyncStub
+    from tallystick.v1.workflow_pb2_grpc import WorkflowServiceAsyncStub
 
 DEFAULT_PORT: Final = 7420
 MAX_ENDPOINTS: Final = 32
@@ -123,6 +125,7 @@ class Endpoint:
     members: MemberServiceAsyncStub
     contexts: ContextServiceAsyncStub
     leases: LeaseServiceAsyncStub
+    workflows: WorkflowServiceAsyncStub
     branches: BranchServiceAsyncStub
     steps: StepServiceAsyncStub
     teams: TeamServiceAsyncStub
@@ -236,6 +239,7 @@ class Endpoint:
             self.members = cluster_pb2_grpc.MemberServiceStub(channel)
             self.contexts = context_pb2_grpc.ContextServiceStub(channel)
             self.leases = lease_pb2_grpc.LeaseServiceStub(channel)
+            self.workflows = workflow_pb2_grpc.WorkflowServiceStub(channel)
             self.teams = team_pb2_grpc.TeamServiceStub(channel)
             self.payloads = payload_pb2_grpc.PayloadServiceStub(channel)
             self.branches = branch_pb2_grpc.BranchServiceStub(channel)

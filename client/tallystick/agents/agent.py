@@ -12,12 +12,12 @@ from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from tallystick import ops
 from tallystick._model import convert
 from tallystick._model.causality import Observed
-from tallystick._model.json import JSON, JSONLike, ObjectLike, check_text, decode, encode, pointer
+from tallystick._model.json import JSON, JSONLike, ObjectLike, check_text, decode, encode, pointer, to_time
 from tallystick._model.listings import QUESTIONS, BranchInfo, LeaseInfo
 from tallystick._model.log import (
     MAIN,
@@ -68,6 +68,16 @@ from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot, as_model, as_state
 from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2, reads_pb2
+from tallystick.workflows import handle
+from tallystick.workflows.decorator import Workflow, stored_call
+from tallystick.workflows.execution import Execution as WorkflowExecution
+from tallystick.workflows.execution import current_execution
+from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
+from tallystick.workflows.values import ScheduleInfo
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
 
 DEFAULT_TAIL: Final = 100
 
@@ -111,6 +121,11 @@ class Agent:
     def branch(self) -> str:
         """The branch that this object reads."""
         return self._branch
+
+    @property
+    def client(self) -> Client:
+        """The client that this object came from. A workflow reaches other agents and contexts through it."""
+        return self._calls.client
 
     @property
     def observed(self) -> Observed:
@@ -886,6 +901,9 @@ class Agent:
         The run holds the agent's lease; it waits without a time limit while another process has it. In a program of
         `supervise`, or in a block of `lease`, it uses that one.
 
+        A `tallystick.workflow` is stored as `start` stores it, and this process is its worker until it has ended. That
+        continues the agent's unended run with these arguments, or retries the newest one if it has failed.
+
         Args:
             args, kwargs: JSON, or what Pydantic converts to it.
             resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
@@ -899,6 +917,9 @@ class Agent:
             Invalid: the function has no name, an argument is not JSON, or the function is not of the client's kind: the
                 asyncio client runs coroutine functions, the blocking one plain functions.
         """
+        if isinstance(function, Workflow):
+            ran = self.client._run_workflow(self._ref, function, args, kwargs, resume=resume, ttl_s=ttl_s)  # noqa: SLF001
+            return cast("ResultT", await ran)
         check_not_generator(function)
         if not is_async(function):
             raise Invalid(
@@ -1039,6 +1060,129 @@ class Agent:
             RuntimeError: the agent has no run.
         """
         self._runs.use()
+
+    # Workflows
+
+    async def start(
+        self,
+        workflow: Workflow[ResultT] | str,
+        /,
+        *args: object,
+        id: str | None = None,  # noqa: A002 - as other systems call it
+        at: datetime | Duration | None = None,
+        timeout: Duration | None = None,  # noqa: ASYNC109 - that of the run, and not of this call
+        if_busy: IfBusy = "queue",
+        **kwargs: object,
+    ) -> RunHandle[ResultT]:
+        """Store a run of a workflow for this agent, and return its handle. A worker executes it (`Client.worker`).
+
+        An agent executes one run at a time, in the order in which they became due. Inside a workflow, the run is
+        started only once and becomes a child.
+
+        Example:
+            run = await client.agent("chat/ann").start(turn, "Hello", id=request_id)
+            print(await run.result())
+
+        Args:
+            workflow: the workflow, or its name.
+            args, kwargs: JSON, or what Pydantic converts to it.
+            id: the same id returns the same run, for as long as that is kept. The default is a new one.
+            at: the run is due at this time, which needs a time zone, or after this `timedelta` or these seconds.
+            timeout: the run is cancelled if it has not ended this long after a worker first took it.
+            if_busy: what happens if the agent has a run that is due or has begun. "queue" waits behind it, "reject"
+                raises `Conflict`, and "interrupt" cancels it.
+
+        Raises:
+            Invalid: `KEY_REUSED`, the id belongs to a run of another workflow or with other arguments.
+            Conflict: `AGENT_BUSY`, with "reject".
+            QuotaExceeded: the agent has 1,000 runs that have not ended.
+            Undecided: repeat the call with `id=error.metadata["idempotency_key"]`.
+        """
+        name, arguments = stored_call(workflow, args, kwargs)
+        run_id = await handle.start(
+            self._workflows, start_request(self._ref, name, id, at, timeout, if_busy), arguments
+        )
+        return RunHandle(self._workflows, self.name, run_id, None if isinstance(workflow, str) else workflow.types)
+
+    def get_run(self, id: str) -> RunHandle[Any]:  # noqa: A002
+        """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""
+        return RunHandle(self._workflows, self.name, id)
+
+    async def send(self, message: object, *, key: str | None = None) -> None:
+        """Add a message to the agent's inbox, where it stays until a run calls `receive`. This needs no lease.
+
+        Args:
+            message: JSON of at most 512 KiB, or what Pydantic converts to it; not None.
+            key: a second message with the same key is dropped, for 30 days after the first one was taken.
+
+        Raises:
+            QuotaExceeded: the inbox has 1,000 messages.
+            Undecided: repeat the call with `key=error.metadata["idempotency_key"]`.
+        """
+        await handle.send(self._workflows, self._ref, message, key)
+
+    async def receive(self, *, timeout_s: float | None = None) -> JSON:
+        """In a workflow of this agent, take the oldest message of its inbox. Each message is taken once.
+
+        Example:
+            while message := await agent.receive(timeout_s=0):
+                await agent.append(ops.append("/messages", message))
+
+        Args:
+            timeout_s: how long to wait for one, counted across restarts. With 0, only look.
+
+        Returns:
+            The message, or None after the timeout.
+        """
+        return await self._execution("receive").receive(timeout_s)
+
+    async def sleep(self, until: datetime | Duration, /) -> None:
+        """In a workflow of this agent, wait for a `timedelta`, for some seconds, or until a time with a time zone.
+
+        The time is stored, so a restart doesn't change it. A run that sleeps for long holds no worker.
+        """
+        await self._execution("sleep").sleep(until)
+
+    async def now(self) -> datetime:
+        """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time."""
+        return to_time(await self._execution("now").recorded_now())
+
+    async def random_id(self) -> str:
+        """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones."""
+        return await self._execution("random_id").random_id()
+
+    async def schedule(
+        self,
+        name: str,
+        workflow: Workflow[Any] | str,
+        /,
+        *args: object,
+        cron: str,
+        timezone: str = "UTC",
+        **kwargs: object,
+    ) -> ScheduleInfo:
+        """Start a run of a workflow for this agent at regular times. Setting a name again replaces its schedule.
+
+        Times that were missed start one run together, and none is added while the last one has not ended.
+
+        Example:
+            await agent.schedule("morning", summarize, "inbox", cron="0 7 * * MON-FRI", timezone="Europe/Berlin")
+
+        Args:
+            cron: minute, hour, day of the month, month and day of the week. A sixth field in front has the seconds.
+
+        Raises:
+            Invalid: the cron text or the time zone is not valid.
+            QuotaExceeded: the agent has 100 schedules.
+        """
+        check_text(name=name, cron=cron, timezone=timezone)
+        return await handle.schedule(
+            self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone
+        )
+
+    async def unschedule(self, name: str) -> None:
+        """Delete a schedule of this agent, if it exists. The runs that it has started stay."""
+        await handle.unschedule(self._workflows, self._ref, name)
 
     def pause(self, *, wait_s: float = DEFAULT_WAIT_S) -> Pause:
         """Ask for the agent's lease: its run hands it over between two steps, and continues after the block.
@@ -1321,6 +1465,20 @@ class Agent:
     def _runs(self) -> Runs:
         pauses = PauseGrants(PauseLeases(self._calls, self._ref, self._actor), self._fence)
         return Runs(self, self._questions, pauses, self._calls.runtime)
+
+    @cached_property
+    def _workflows(self) -> WorkflowStore:
+        return WorkflowStore(self._calls, self.namespace, self._actor)
+
+    def _execution(self, method: str) -> WorkflowExecution:
+        execution = current_execution()
+        if (
+            execution is None
+            or execution.agent != (self.namespace, self.name, self.branch)
+            or execution.store.calls is not self._calls
+        ):
+            raise Invalid(f"agent.{method} belongs into a workflow: call it on the agent that the function gets")
+        return execution
 
     def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
         return PagedRead(self._calls, consistency or self._consistency, timeout_s)

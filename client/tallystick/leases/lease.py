@@ -17,7 +17,7 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 
 from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
@@ -30,8 +30,10 @@ from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
 from tallystick.leases.watchdog import BlockedRenewal, expected_to_block
-from tallystick.leases.write_epoch import Upkeep, WriteEpoch
+from tallystick.leases.write_epoch import FencedRequest, Upkeep, WriteEpoch
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
+
+T = TypeVar("T")
 
 DEFAULT_TTL_S: Final = 10.0
 DEFAULT_WAIT_S: Final = 30.0
@@ -444,3 +446,66 @@ class _AbandonedLease:
             if await self.release():
                 return
             await asyncio.sleep(_LOOK_EVERY_S)
+
+
+class ClaimedLease(Lease):
+    """A lease that came with the claim of a run. It is renewed from the start, and ending the run releases it.
+
+    Args:
+        sent_s: when the claim was sent, by the client's steady clock.
+    """
+
+    def __init__(
+        self,
+        calls: Calls,
+        ref: common_pb2.AgentRef,
+        fence: WriteEpoch,
+        actor: str,
+        holder: str,
+        ttl_s: float,
+        epoch: int,
+        sent_s: float,
+    ) -> None:
+        super().__init__(calls, ref, fence, actor=actor, holder=holder, ttl_s=ttl_s, wait_s=0)
+        held = lease_pb2.LeaseInfo(agent=ref, epoch=epoch, holder=holder, change=lease_pb2.LEASE_CHANGE_ACQUIRED)
+        self._info, self._confirmed_s = convert.lease_info(held), sent_s
+        self._has_ended = False
+        self._keep()
+        # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
+        fence.take(self, Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch))
+
+    async def send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
+        """Send a write under this lease, as the agent's own writes are sent."""
+        return await self._fence.send(request, send)
+
+    async def ended_by(self, request: Awaitable[object]) -> None:
+        """Wait for a request that releases the lease on the nodes."""
+        try:
+            await request
+        except StaleOwner:
+            self.lose()
+            raise
+        self._has_ended = True
+        self.lose()
+
+    def lose(self) -> None:
+        """Stop using and renewing the lease."""
+        super().lose()
+        if self._keeping is not None:
+            self._keeping.cancel()
+
+    async def give_back(self) -> None:
+        """Release the lease unless its run has done so, so that another worker need not wait until it expires."""
+        if not (self._has_ended or self._calls.closed):
+            request = lease_pb2.ReleaseLeaseRequest(agent=self._ref, epoch=self.epoch, actor=self._actor)
+            with suppress(TallystickError):
+                timeout_s = min(self._calls.timeout_s, RELEASE_TIMEOUT_S)
+                await self._calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=timeout_s)
+
+    async def _raise_epoch(self) -> None:
+        """The run belongs to this epoch, so it is recovered instead."""
+        self.lose()
+        raise self._lost_error()
+
+    def _unlock_holder(self) -> None:
+        """The holder is the worker, which keeps its lock for its other runs."""

@@ -84,6 +84,13 @@ class Failures:
             each for each in self._raised if each.calls_before >= last or any(map(each.is_raised_as, chain.values()))
         ]
 
+    def that_ended(self, error: BaseException) -> list[Failure]:
+        """Return the failures that a workflow forgets when it is retried after this error. It keeps the others."""
+        if self.is_of_calls(error):
+            return self.forgotten_by(error)
+        chain = list(self._chain(error))
+        return [each for each in self._raised if any(map(each.is_raised_as, chain))]
+
     def cleanup_while_waiting(self, error: BaseException) -> str:
         """Return the name of a call that was made while this error, a question's timeout, was on its way out; or ""."""
         if not any(each.is_waiting for each in self._matching(error)):

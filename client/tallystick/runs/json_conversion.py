@@ -436,3 +436,8 @@ def _parts(value: object) -> list[object] | None:
     if isinstance(fields, dict):
         return [*(getattr(value, name, None) for name in fields), getattr(value, "model_extra", None)]
     return None
+
+
+def from_json(wanted: object, value: JSON) -> object:
+    """Return a value as a type of the standard library or a dataclass, without Pydantic."""
+    return _FromJson(lambda _kind, other: other).convert(wanted, value)

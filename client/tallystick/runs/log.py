@@ -52,6 +52,7 @@ class EarlierStep:
     begun_seq: int
     ended_seq: int
     begun_unix_ms: int
+    attempt: int = 1
 
 
 class RunLog(Protocol):
@@ -129,7 +130,11 @@ class AgentLog:
         try:
             async for step in self._agent.steps.list(prefix=f"{run}:", consistency=Consistency.SESSION):
                 is_completed = step.status is StepStatus.COMPLETED
-                found.append(EarlierStep(step.name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms))
+                found.append(
+                    EarlierStep(
+                        step.name, is_completed, step.begun_seq, step.ended_seq, step.begun_unix_ms, step.attempt
+                    )
+                )
         except NotFound as error:
             if error.reason is not Reason.AGENT_NOT_FOUND:
                 raise

@@ -7,7 +7,7 @@ note is withdrawn by a later one that names it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
@@ -18,8 +18,9 @@ from tallystick.runs.log import EarlierStep, RunLog, returning
 FAILURE: Final = "failure"
 WAIT: Final = "wait"
 OBJECT: Final = "object"
+ASKED: Final = "asked"
 _FORGOTTEN: Final = "forgotten"
-_KINDS: Final = {NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, _FORGOTTEN)}
+_KINDS: Final = {NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, ASKED, _FORGOTTEN)}
 
 
 @dataclass(slots=True, eq=False)
@@ -71,6 +72,10 @@ class Notes:
     def get(self, kind: str, key: str) -> Note | None:
         """Return a note, or None."""
         return self._notes.get((kind, key))
+
+    def named(self, names: Collection[str]) -> list[Note]:
+        """Return those of these notes that still hold."""
+        return [note for note in self._notes.values() if note.name in names]
 
     def add(self, kind: str, key: str, value: dict[str, Any], cause: str = "") -> Note:
         """Make a note, which the next call of `write` stores. `key` is a digest."""

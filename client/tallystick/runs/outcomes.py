@@ -19,7 +19,7 @@ from tallystick.errors import TallystickError
 from tallystick.runs import pitfalls
 from tallystick.runs.equal_calls import Origin, Origins, Wanted
 from tallystick.runs.identity import call_name, call_parts
-from tallystick.runs.log import EarlierStep, RunLog, StoredStep, returning
+from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, WAIT, Note, Notes
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope
@@ -149,9 +149,22 @@ class Outcomes:
 
     async def keep(self, call: Call, result: JSON) -> JSON:
         """Store the result of a question or a child run, and return it as it is stored."""
-        stored = await self._log.step(call.name, returning(result), repeats=True, cause=call.cause)
-        self._completed[call.name] = 0  # The next attempt at an outer step looks for it.
+        return await self.store(call, returning(result))
+
+    async def store(self, call: Call, effect: Effect) -> JSON:
+        """Run an effect that is safe to repeat with its key, and store its result."""
+        await self.notes.write()
+        stored = await self._log.step(call.name, effect, repeats=True, cause=call.cause)
+        self.was_kept(call)
         return stored
+
+    def was_kept(self, call: Call) -> None:
+        """Record that the result of a call is stored. The next attempt at an outer step looks for it."""
+        self._completed[call.name] = 0
+
+    def name_of(self, label: str, digest: str, count: int) -> str:
+        """Return the name of the step that stores a call."""
+        return call_name(self._run, label, digest, count)
 
     async def time_left_s(self, call: Call, timeout_s: float | None, now_ms: int) -> float | None:
         """Return what is left of a wait for an answer, which may have begun in an earlier execution."""
@@ -163,6 +176,16 @@ class Outcomes:
             return timeout_s
         waited_s: float = max(0, now_ms - wait.value["since_unix_ms"]) / 1000
         return max(0.0, timeout_s - waited_s)
+
+    def stored_deadline(self, call: Call) -> int | None:
+        """Return the time at which a wait ends, if `store_deadline` was called for it in any execution."""
+        wait = self.notes.get(WAIT, call.key)
+        return None if wait is None else int(wait.value["until_unix_ms"])
+
+    async def store_deadline(self, call: Call, unix_ms: int) -> None:
+        """Store the time at which a wait of a workflow ends."""
+        self.notes.add(WAIT, call.key, self._about(call) | {"until_unix_ms": unix_ms}, self.cause)
+        await self.notes.write()
 
     def continues(self, scope: Scope) -> None:
         """Warn if the code continues after one of its calls was cancelled, since a run does not remember that."""
@@ -196,7 +219,7 @@ class Outcomes:
 
     async def _counted(self, call: Call) -> Call:
         caller, scope = call.caller, call.caller.scope
-        count = scope.open_questions.pop((call.digest, caller.made_for), 0)
+        count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
         if not count and (scope.asked_done or call.twins):
             wanted = Wanted(caller.asked, caller.is_done, caller.site, call.twins, caller.within)
             count = await scope.counts.choose(call.digest, wanted, self.origins)
@@ -208,7 +231,7 @@ class Outcomes:
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
-        name = call.name or call_name(self._run, call.label, call.digest, count)
+        name = call.name or self.name_of(call.label, call.digest, count)
         return replace(call, name=name, count=count, key=digest_of([call.digest, count, wait]), cause=origin.cause)
 
     def _raising(self, call: Call, error: Exception, failure: Note) -> None:

@@ -204,9 +204,9 @@ class PauseGrants:
         """The request of the pause that may know the current epoch."""
 
     @asynccontextmanager
-    async def granting(self) -> AsyncGenerator[PauseGate]:
+    async def granting(self, gate: PauseGate | None = None) -> AsyncGenerator[PauseGate]:
         """Grant pauses within the block. One that has begun before holds back the first step."""
-        gate = PauseGate()
+        gate = gate or PauseGate()
         await self._check(gate)
         polling = asyncio.create_task(self._poll(gate))
         self._fence.gate = gate

@@ -288,7 +288,7 @@ class Questions:
         await self._store(question)
         logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(question))
         try:
-            return await self._wait(question.agent, question.id, timeout_s)
+            return await self.wait(question.agent, question.id, timeout_s)
         except TimeoutError:
             error = TimeoutError(f"question {question.id!r} has no answer yet; it stays open")
             mark_final(error)
@@ -324,7 +324,7 @@ class Questions:
                 metadata={"question": question.id},
             )
 
-    async def _wait(self, agent: str, question_id: str, timeout_s: float | None) -> JSON:
+    async def wait(self, agent: str, question_id: str, timeout_s: float | None) -> JSON:
         """Wait for the answer and return it. With `timeout_s=0`, only look.
 
         Raises:

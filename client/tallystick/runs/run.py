@@ -41,7 +41,7 @@ from tallystick.runs.log import returning
 from tallystick.runs.outcomes import Call, Outcomes
 from tallystick.runs.questions import Question
 from tallystick.runs.retry import GiveUp
-from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction, has_other_closure
 
@@ -109,11 +109,12 @@ class Run:
         *,
         module: str = "",
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        outcomes: Outcomes | None = None,
     ) -> None:
         self.agent: Final = agent
         self.name: Final = name
         self.has_ended = False
-        self.outcomes: Final = Outcomes(agent[1], name, module, log)
+        self.outcomes: Final = outcomes or Outcomes(agent[1], name, module, log)
         self.loop: Final = asyncio.get_running_loop()
         self.submit: Final = submit
         self._log = log
@@ -164,7 +165,7 @@ class Run:
         if running_loop() is self.loop:
             raise RuntimeError(f"{step.label}.done() would block the event loop: use `await asyncio.to_thread(...)`")
         is_done = bool(run_with_callbacks(self.loop, self.submit, lambda _: self.is_done(scope, step, values)))
-        scope.record_done(step.label, step.once_name(values), is_done=is_done)  # in the context of this thread too
+        self._saw_done(scope, step, values, is_done=is_done)  # in the context of this thread too
         return is_done
 
     async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
@@ -174,8 +175,34 @@ class Run:
         with scope.order.looking():
             begun = await self._log.find(name)
         is_done = begun is not None and begun.is_completed
-        scope.record_done(step.label, name, is_done=is_done)
+        self._saw_done(scope, step, values, is_done=is_done)
         return is_done
+
+    async def record(self, scope: Scope, label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]]) -> JSON:
+        """Make a call of the client once in this run, and return its kept result in later executions.
+
+        Args:
+            identity: distinguishes it from other calls with this label.
+            effect: gets a key that is the same in every execution. It must be safe to repeat with that.
+        """
+        self.check_running()
+        caller, calling_loop = scope.caller(is_thread=caller_thread.get() is not None), asyncio.get_running_loop()
+
+        async def keyed(effect_key: str) -> JSON:
+            return await _on_loop(calling_loop, lambda: effect(effect_key))
+
+        async def remembered() -> JSON:
+            call = await self.outcomes.recall(Call(caller, label, digest_of([label, scope.inside, identity])))
+            if call.is_kept:
+                return call.result
+            async with self.outcomes.making(call):
+                return await self.outcomes.store(call, keyed)
+
+        return await self.on_own_loop(remembered)
+
+    async def on_own_loop(self, work: Callable[[], Awaitable[JSON]]) -> JSON:
+        """Do something for the run on its event loop. The code may have used another blocking client."""
+        return await _on_loop(self.loop, work)
 
     async def ask(
         self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None, question_id: str | None = None
@@ -192,11 +219,10 @@ class Run:
             if call.is_kept:
                 return call.result
             async with self.outcomes.making(call, is_poll=timeout_s == 0):
-                left_s = await self.outcomes.time_left_s(call, timeout_s, self._environment.unix_ms())
                 asked = self._question(call.name, value, response_schema)
                 if question_id is not None:  # It outlives the run.
                     asked = replace(asked, id=question_id, run="")
-                return await self.outcomes.keep(call, await self._questions.ask(asked, left_s))
+                return await self.outcomes.keep(call, await self._answer(call, asked, timeout_s))
 
     def used_outside_steps(self) -> None:
         """Record that the run's code reads or writes its own agent, and warn if the run has steps."""
@@ -322,7 +348,7 @@ class Run:
             has_happened = found.result
         else:
             asked = self._question(asking, f"Did {name.removeprefix(ONCE)} happen? {unknown.message}", None)
-            answer = await self._questions.ask(asked, None)
+            answer = await self._answer(call, asked, None)
             has_happened = await self._log.step(asking, returning(answer), repeats=True, cause=self.outcomes.cause)
         if has_happened:
             return await self._log.step(name, returning(None), repeats=True)
@@ -331,8 +357,27 @@ class Run:
     def _question(self, name: str, value: JSON, response_schema: JSON) -> Question:
         """Return the question whose answer is kept under a name."""
         _, agent, branch = self.agent
-        question_id = digest_of([agent, branch, name])[:_ID_CHARS]
-        return Question(question_id, agent, branch, self.name, value, response_schema, self._environment.unix_ms())
+        return Question(
+            self._question_id(name), agent, branch, self.name, value, response_schema, self._environment.unix_ms()
+        )
+
+    # A workflow does the next four in its own way.
+
+    def _question_id(self, name: str) -> str:
+        return digest_of([*self.agent[1:], name])[:_ID_CHARS]
+
+    async def _answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
+        if call.is_question:
+            timeout_s = await self.outcomes.time_left_s(call, timeout_s, self._environment.unix_ms())
+        return await self._questions.ask(question, timeout_s)
+
+    def _saw_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...], *, is_done: bool) -> None:
+        scope.record_done(step.label, step.once_name(values), is_done=is_done)
+
+    def _invoke(
+        self, invoke: Invoke, _call: Call, step: StepCall, scope: Scope, filled: Mapping[str, object]
+    ) -> Awaitable[JSON]:
+        return invoke(step, scope, filled)
 
     async def _attempt(
         self, call: Call, step_call: StepCall, invoke: Invoke, *, repeats: bool = True, keeps_arguments: bool = False
@@ -344,7 +389,7 @@ class Run:
         async def run_function(filled: Mapping[str, object]) -> JSON:
             inner = Scope(self, call.name, has_state=has_state or scope.has_state)
             try:
-                result = await invoke(step_call, inner, filled)
+                result = await self._invoke(invoke, call, step_call, inner, filled)
             except Exception as error:
                 await self.outcomes.scope_ended(inner, error, call)
                 raise
@@ -397,3 +442,21 @@ class Run:
                 )
             await self._sleep(pause_s)
         raise AssertionError("the last attempt returns or raises")
+
+
+async def recorded(label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]]) -> JSON:
+    """Do the same as `Run.record` for the run of the calling code. Without a run, the effect gets the key ""."""
+    scope = CURRENT.get()
+    if scope is None or scope.run.has_ended:
+        return await effect("")
+    return await scope.run.record(scope, label, identity, effect)
+
+
+async def _on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[JSON]]) -> JSON:
+    async def outside() -> JSON:
+        with outside_runs():
+            return await work()
+
+    if loop is asyncio.get_running_loop():
+        return await outside()
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(outside(), loop))

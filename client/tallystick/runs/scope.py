@@ -49,6 +49,7 @@ class Scope:
         asked_done: digests of the steps about which `done()` was asked.
         asked_ahead: the step for which `done()` last said no, if the code then called one from an earlier `done()`.
         cancelled: the name of a call that was cancelled, or "".
+        attempt: in a workflow, the number of the step's attempt; 0 for the run itself.
     """
 
     def __init__(self, run: Run, inside: str = "", *, has_state: bool = False) -> None:
@@ -62,6 +63,7 @@ class Scope:
         self.asked_done: Final[set[str]] = set()
         self.asked_ahead = ""
         self.cancelled = ""
+        self.attempt = 0
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""

@@ -1,0 +1,161 @@
+"""The decorator `tallystick.workflow`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, Generic, TypeVar, cast, overload
+
+from tallystick._model.json import JSON
+from tallystick._util.signatures import signature
+from tallystick.errors import Invalid
+from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.step_function import is_async, is_generator
+
+ResultT = TypeVar("ResultT")
+
+MAX_RECOVERIES: Final = 10
+"""Default number of times that a run may lose its worker without completing a step in between."""
+
+_OPTIONS_OF_START: Final = frozenset({"id", "at", "timeout", "if_busy"})
+
+
+class Workflow(Generic[ResultT]):
+    """A function that workers can run. `tallystick.workflow` makes it, and calling it calls the plain function.
+
+    Attributes:
+        name: the name under which its runs are stored.
+    """
+
+    def __init__(self, function: Callable[..., Any], name: str | None, max_recoveries: int) -> None:
+        self.function: Final = function
+        self.name: Final[str] = name if name is not None else getattr(function, "__name__", "")
+        self.max_recoveries: Final = max_recoveries
+        self.is_async: Final = is_async(function)
+        self.types: Final = Types(function)
+        self._signature = signature(function)
+        if problem := self._problem():
+            raise Invalid(f"workflow {self.name!r} {problem}", metadata={"field": "workflow"})
+        functools.update_wrapper(self, function, updated=())
+
+    def __repr__(self) -> str:
+        return f"Workflow({self.name!r})"
+
+    def __call__(self, *args: object, **kwargs: object) -> Any:
+        return self.function(*args, **kwargs)
+
+    def check_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        """Raise `TypeError` if the function cannot be called with an agent and these arguments."""
+        self._bind(None, args, kwargs)
+
+    def with_arguments(self, agent: object, stored: JSON) -> Callable[[], Any]:
+        """Return the call of the function with stored arguments, which get the types of their annotations."""
+        given = cast("dict[str, Any]", stored)
+        bound = self._bind(agent, given.get("args", ()), given.get("kwargs", {}))
+        for name, value in list(bound.arguments.items())[1:]:
+            kind = self._signature.parameters[name].kind
+            if kind is inspect.Parameter.VAR_POSITIONAL:
+                bound.arguments[name] = tuple(self.types.convert(name, each) for each in value)
+            elif kind is inspect.Parameter.VAR_KEYWORD:
+                bound.arguments[name] = {key: self.types.convert(name, each) for key, each in value.items()}
+            else:
+                bound.arguments[name] = self.types.convert(name, value)
+        return functools.partial(self.function, *bound.args, **bound.kwargs)
+
+    def _bind(self, agent: object, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
+        try:
+            return self._signature.bind(agent, *args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"workflow {self.name}: {error}") from None
+
+    def _problem(self) -> str:
+        function, parameters = inspect.unwrap(self.function), list(self._signature.parameters.values())
+        if not inspect.isfunction(function) or (parameters and parameters[0].name in ("self", "cls")):
+            return "must be a function and no method, since a worker in another process doesn't have the object"
+        if is_generator(function):
+            return "is a generator function. To report progress, call tallystick.emit"
+        if not parameters or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
+            return "needs a first parameter, which gets the agent"
+        if taken := sorted(_OPTIONS_OF_START & self._signature.parameters.keys()):
+            return f"has the parameter {taken[0]!r}, which is an option of `start`: rename it"
+        if captured := _captured_values(function):
+            return (
+                f"has captured {captured[0]!r}, which a worker in another process doesn't have: pass it as an argument"
+            )
+        if not (isinstance(self.max_recoveries, int) and 0 <= self.max_recoveries < 2**31):
+            return "needs a whole number from 0 on as max_recoveries"
+        return "needs a name: a lambda has none" if self.name in ("", "<lambda>") else ""
+
+
+@overload
+def workflow(function: Callable[..., Coroutine[Any, Any, ResultT]], /) -> Workflow[ResultT]: ...
+
+
+@overload
+def workflow(function: Callable[..., ResultT], /) -> Workflow[ResultT]: ...
+
+
+@overload
+def workflow(
+    *, name: str | None = None, max_recoveries: int = MAX_RECOVERIES
+) -> Callable[[Callable[..., Any]], Workflow[Any]]: ...
+
+
+def workflow(
+    function: Callable[..., Any] | None = None, /, *, name: str | None = None, max_recoveries: int = MAX_RECOVERIES
+) -> Any:
+    """Make a function a workflow, whose runs are stored so that any worker can execute and continue them.
+
+    The function gets an agent and the arguments of `Agent.start`. After a crash or a long wait it runs again from the
+    top. Its steps, and its own reads and writes of the agent, then return what they returned before.
+
+    Example:
+        @tallystick.workflow
+        async def remind(agent, text):
+            await agent.sleep(timedelta(days=3))
+            await send_mail(text)
+
+    Args:
+        name: the name under which workers find it. The default is the name of the function.
+        max_recoveries: a run fails once it has lost more workers than this without completing a step in between.
+
+    Raises:
+        Invalid: it is a method, a generator, or a nested function that has captured values; or it has a parameter
+            `id`, `at`, `timeout` or `if_busy`.
+    """
+    if function is None:
+        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries)
+    return Workflow(function, name, max_recoveries)
+
+
+def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapping[str, object]) -> tuple[str, JSON]:
+    """Return the name of a workflow and its arguments as they are stored.
+
+    Raises:
+        TypeError: the arguments do not fit the function.
+        Invalid: it is no workflow, or an argument is not JSON.
+    """
+    if isinstance(named, Workflow):
+        named.check_arguments(args, kwargs)
+    elif not isinstance(named, str):
+        raise Invalid("this needs a workflow or its name: decorate the function with @tallystick.workflow")
+    name = named if isinstance(named, str) else named.name
+    try:
+        return name, to_json({"args": args, "kwargs": dict(sorted(kwargs.items()))})
+    except Invalid as error:
+        text = f"an argument of workflow {name}: {error.message}. Connections belong into globals"
+        raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
+
+
+def _captured_values(function: Callable[..., object]) -> list[str]:
+    """Return the variables of outer functions that it uses, but for functions, classes and modules."""
+    names = []
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            value = cell.cell_contents
+        except ValueError:  # It has no value yet, as the workflow's own name doesn't.
+            continue
+        if not (callable(value) or inspect.ismodule(value)):
+            names.append(name)
+    return names

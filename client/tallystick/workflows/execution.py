@@ -1,0 +1,804 @@
+"""One execution of a run by a worker: from the claim until the run ends, is suspended, or loses its lease.
+
+It is a `Run`, so steps, questions and remembered failures work as they do in `Agent.run`. What it adds:
+
+- When the code only waits, the run is suspended. Its waits and all later calls then raise `Suspended`.
+- A cancel reaches the code at the first call that has no kept outcome, so every execution gets it at the same place.
+- If the lease or the cluster is lost, the code gets `Suspended` and no error, so it takes no other way because of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import logging
+import math
+import threading
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import aclosing, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from weakref import WeakKeyDictionary
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON, decode
+from tallystick._rpc.calls import Calls
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.errors import (
+    Conflict,
+    Invalid,
+    QuotaExceeded,
+    Reason,
+    Refused,
+    StaleOwner,
+    TallystickError,
+    Unavailable,
+    Undecided,
+)
+from tallystick.leases.pause_gate import PauseGate
+from tallystick.runs.identity import NOTE
+from tallystick.runs.json_conversion import to_json
+from tallystick.runs.log import AgentLog
+from tallystick.runs.notes import ASKED
+from tallystick.runs.outcomes import Call, Outcomes
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.questions import Question, Questions, check_answer
+from tallystick.runs.retry import GiveUp, mark_final
+from tallystick.runs.run import Invoke, Run, recorded
+from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
+from tallystick.runs.stored_errors import stored_error
+from tallystick.runs.threads import watching_threads
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.output import Output, OutputWriter
+from tallystick.workflows.store import Duration, milliseconds, unix_ms_of
+from tallystick.workflows.values import Cancelled, Suspended, steps_name
+
+if TYPE_CHECKING:
+    from tallystick._blocking.caller_thread import Submit
+    from tallystick.agents.agent import Agent
+    from tallystick.leases.lease import ClaimedLease
+    from tallystick.runs.step_function import StepCall, StepFunction
+    from tallystick.workflows.decorator import Workflow
+
+T = TypeVar("T")
+
+RUN_CALLS: Final = 10_000
+"""Maximum number of calls in one run of a workflow, since each wake-up replays them."""
+WAITING_S: Final = 2.0
+"""How long a run may do nothing but wait before it gives up its worker."""
+
+_PRESSED_S: Final = 0.1
+"""The same, if other runs wait for the worker."""
+_UNWIND_S: Final = 5.0
+"""How long the code may take to end after `Suspended`, before its task is cancelled."""
+_LONGEST_NAP_S: Final = 60.0
+"""A sleep looks at cluster time again after this long, since the worker's clock may drift."""
+_OVER: Final = 0
+"""The end of a wait that only looks."""
+_QUESTION_ID_CHARS: Final = 8
+_RECEIVE: Final = "agent.receive"
+_SLEEP: Final = "agent.sleep"
+_WAITS: Final = frozenset({_RECEIVE, _SLEEP, "run.result", "ask"})
+
+logger = logging.getLogger(__name__)
+
+
+class Blocking(NamedTuple):
+    """What a worker of the blocking client needs: the blocking form of an agent, and the way to its event loop."""
+
+    agent: Callable[[Agent], object]
+    submit: Submit[JSON]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Wait:
+    """One thing that the code waits for.
+
+    Attributes:
+        until_unix_ms: the wait is over at this cluster time at the latest.
+        is_inside: a step waits, so the run cannot be suspended for it.
+        question, run: the id of a question, or the number of a run.
+    """
+
+    until_unix_ms: int | None
+    is_inside: bool
+    wants_message: bool = False
+    question: str = ""
+    run: int = 0
+
+
+@dataclass(slots=True)
+class _Activity:
+    """What the code outside steps is doing.
+
+    Attributes:
+        calls: the number of its calls that have not returned.
+        held: how many of them wait at the gate, since the worker is stopping.
+        waits: each with the future that interrupts it with an error.
+    """
+
+    calls: int = 0
+    held: int = 0
+    waits: dict[Wait, asyncio.Future[BaseException]] = field(default_factory=dict)
+
+    @property
+    def is_idle(self) -> bool:
+        return 0 < self.calls == self.held + sum(not wait.is_inside for wait in self.waits)
+
+
+class Execution(Run):
+    """Executes one claimed run.
+
+    Args:
+        stored: the run as the claim returned it.
+        agent: the object that the function gets. Its writes carry the epoch of `lease`.
+        blocking: set if the function is a plain one, which then gets a thread.
+        on_change: called when `needs_worker` may have changed.
+    """
+
+    def __init__(
+        self,
+        stored: workflow_pb2.RunInfo,
+        workflow: Workflow[Any],
+        agent: Agent,
+        lease: ClaimedLease,
+        writer: OutputWriter,
+        blocking: Blocking | None,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.store: Final = writer.store
+        self.id: Final = stored.id
+        self.number: Final = stored.number
+        self._calls: Calls = self.store.calls
+        self._agent_log = AgentLog(agent)
+        self._people = Questions(self._calls, agent.namespace, agent.client.agent)
+        name, loop = steps_name(stored.token), asyncio.get_running_loop()
+        super().__init__(
+            (agent.namespace, agent.name, agent.branch),
+            name,
+            self._agent_log,
+            self._people,
+            self._calls.runtime,
+            blocking.submit if blocking else lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
+            PauseGate(),
+            self._calls.guard,
+            outcomes=_GatedOutcomes(self, agent.name, name, self._agent_log),
+        )
+        self._stored, self._workflow, self._agent, self._lease = stored, workflow, agent, lease
+        self._blocking, self._on_change = blocking, on_change
+        self._output = Output(writer, stored, self.abandon)
+        self._activity = _Activity()
+        self._call_count = 0
+        self._attempts: dict[str, int] = {}
+        self._oldest_read: int | None = None
+        self._unseen: dict[str, None] = {}
+        self._spare_receives: WeakKeyDictionary[Scope, list[int]] = WeakKeyDictionary()
+        self._code: asyncio.Future[object] | None = None
+        self._is_replaying = True
+        self._wants_cancel = bool(stored.cancel)
+        self._has_cancelled = False
+        self._before_cancel: list[asyncio.Future[None]] = []
+        self._patience_s = WAITING_S
+        self._is_handed_back = False
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._suspending: asyncio.Task[None] | None = None
+        self._over: asyncio.Future[None] = loop.create_future()
+
+    # For the worker
+
+    @property
+    def gate(self) -> PauseGate:
+        return self._gate
+
+    @property
+    def needs_worker(self) -> bool:
+        """False while a step waits for another run, which may need this place."""
+        return not any(wait.is_inside and wait.run for wait in self._activity.waits)
+
+    async def execute(self) -> None:
+        """Run the function, and store how it has ended unless the run was suspended."""
+        watchers = [asyncio.create_task(each) for each in (self._watch_lease(), self._watch_deadline())]
+        try:
+            with suppress(Suspended), self.reaching_store(), watching_threads():
+                await self._load()
+                await self._end(*await self._run_code())
+        finally:
+            self._mark_over()
+            for task in (*watchers, self._code, self._suspending):
+                if task is not None:
+                    task.cancel()
+            await asyncio.wait(watchers)
+
+    def cancel(self) -> None:
+        """Give the code the cancel that is stored: now, or once it has got its kept results."""
+        self._wants_cancel = True
+        if not self._is_replaying and (self._blocking is None or self._activity.waits):
+            self._deliver_cancel()
+
+    def press(self) -> None:
+        """Give up the worker sooner if the code only waits, since other runs are ready."""
+        if self._patience_s > _PRESSED_S:
+            self._patience_s = _PRESSED_S
+            self._changed()
+
+    def hand_back(self) -> None:
+        """Begin no further step, and suspend the run once those in progress have ended."""
+        self._is_handed_back, self._patience_s = True, 0.0
+        self._changed()
+
+    def abandon(self) -> None:
+        """Stop the code. The run is recovered once its lease has ended."""
+        if not self._over.done():
+            self._mark_over()
+            if isinstance(self._code, asyncio.Task) and self._code is not asyncio.current_task():
+                self._code.cancel()
+
+    # For the calls of the code
+
+    async def now_unix_ms(self) -> int:
+        """Return cluster time."""
+        return (await self.store.get(self.agent[1], self.id, is_brief=True)).now_unix_ms
+
+    def has_read(self, seq: int) -> None:
+        """Record that the code has read the state at a seq, which a retry needs again."""
+        self._oldest_read = seq if self._oldest_read is None else min(self._oldest_read, seq)
+
+    def emit(self, scope: Scope, kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
+        """Add an event to the output. Any thread may call this."""
+        if self._over.done() and not self.has_ended:
+            raise Suspended
+        self.check_running()
+        if self._blocking is not None and scope.inside and self._take_cancel():
+            raise Cancelled
+        text = self.store.values.text(to_json(value))
+        if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
+            digest = digest_of([kind, text.decode()])
+            step = f"{digest}:{scope.counts.next(digest)}"
+        elif scope.attempt == self._attempts[scope.inside]:
+            step = scope.inside.removeprefix(f"{self.name}:")
+        else:
+            return  # A thread or task has outlived its attempt.
+        self._output.add(workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text))
+
+    async def wait(
+        self, label: str, identity: JSON, timeout_s: float | None, look: Callable[[Wait], Awaitable[JSON]]
+    ) -> JSON:
+        """Return the kept outcome of a wait, or keep that of `look`. The timeout counts across executions."""
+        caller = _caller()
+
+        async def remembered() -> JSON:
+            call = await self.outcomes.recall(Call(caller, label, digest_of([label, caller.scope.inside, identity])))
+            if call.is_kept:
+                return call.result
+            async with self.outcomes.making(call):
+                return await self.outcomes.keep(call, await look(await self._wait_of(call, timeout_s)))
+
+        return await self.on_own_loop(remembered)
+
+    async def waiting(self, wait: Wait, look: Callable[[], Coroutine[object, None, T]] | None = None) -> T | None:
+        """Return what `look` returns, or None at the wait's time. The run may be suspended meanwhile.
+
+        `look` must change nothing: the node decides whether the wait is over when it suspends the run.
+        """
+        await self._check_not_over()
+        interrupt = self._activity.waits[wait] = self.loop.create_future()
+        tasks: list[asyncio.Task[Any]] = [] if look is None else [asyncio.create_task(look())]
+        if wait.until_unix_ms is not None:
+            tasks.append(asyncio.create_task(self._sleep_until(wait.until_unix_ms)))
+        try:
+            self._changed()
+            if self._blocking is not None and self._wants_cancel:
+                self._deliver_cancel()
+            await asyncio.wait([interrupt, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            del self._activity.waits[wait]
+            self._changed()
+            for task in tasks:
+                task.cancel()
+                task.add_done_callback(_retrieve)
+        await self._check_not_over()
+        if interrupt.done():
+            raise interrupt.result()
+        return cast("T | None", next(task for task in tasks if task.done()).result())
+
+    async def sleep(self, until: datetime | Duration) -> None:
+        """Wait for a duration or until a time. See `Agent.sleep`."""
+        if isinstance(until, datetime):
+            unix_ms = unix_ms_of("until", until)
+            await self.wait(
+                _SLEEP, {"until": unix_ms}, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms))
+            )
+        else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
+            await self.wait(_SLEEP, None, milliseconds("until", until) / 1000, self.waiting)
+
+    async def recorded_now(self) -> int:
+        """Return cluster time as the first execution saw it here."""
+        return cast("int", await recorded("agent.now", None, lambda _: self.now_unix_ms()))
+
+    async def random_id(self) -> str:
+        """Return an id that is the same in every execution."""
+
+        async def drawn(_key: str) -> JSON:
+            return self._calls.runtime.new_key()
+
+        return cast("str", await recorded("agent.random_id", None, drawn))
+
+    async def receive(self, timeout_s: float | None) -> JSON:
+        """Take the next message, or return None after the timeout. See `Agent.receive`."""
+        if timeout_s is not None:
+            timeout_s = milliseconds("timeout_s", timeout_s) / 1000
+        caller = _caller()
+        scope, digest = caller.scope, digest_of([_RECEIVE, caller.scope.inside])
+        spare = self._spare_receives.setdefault(scope, [])
+        count = spare.pop() if spare else scope.counts.next(digest)
+        name = self.outcomes.name_of(_RECEIVE, digest, count)
+        self._unseen.pop(name, None)
+        try:
+            with outside_runs():
+                call = await self.outcomes.recall(Call(caller, _RECEIVE, digest, is_question=True, count=count))
+                if call.is_kept:
+                    return call.result
+                async with self.outcomes.making(call):
+                    return await self._take_message(call, await self._wait_of(call, timeout_s))
+        except asyncio.CancelledError:
+            # It may have taken a message. The next `receive` gets that, or else the end of the run puts it back.
+            spare[:] = sorted([*spare, count], reverse=True)
+            self._unseen[name] = None
+            raise
+
+    def check_other_agent(self, agent: str) -> None:
+        """Refuse a wait for a run that is queued behind this one."""
+        if agent == self.agent[1]:
+            raise Conflict(
+                f"run {self.id!r} cannot wait for a run of its own agent {agent!r}, which executes one run at a time",
+                reason=Reason.RUN_CIRCLE,
+            )
+
+    @contextmanager
+    def reaching_store(self) -> Iterator[None]:
+        """Raise `Suspended` in place of an error which says that the lease or the cluster is lost."""
+        try:
+            yield
+        except TallystickError as error:
+            self.raise_if_lost(error)
+            raise
+
+    @contextmanager
+    def calling(self, scope: Scope) -> Iterator[None]:
+        """Count the block as a call in progress, during which the run is not suspended."""
+        self.call_begins(scope)
+        try:
+            yield
+        finally:
+            self.call_ends(scope)
+
+    # For `_GatedOutcomes`
+
+    def call_begins(self, scope: Scope) -> None:
+        if not scope.inside:
+            self._activity.calls += 1
+            self._changed()
+
+    def call_ends(self, scope: Scope) -> None:
+        if not scope.inside:
+            self._activity.calls -= 1
+            self._changed()
+
+    async def before_recall(self, call: Call) -> None:
+        """Refuse a call of an execution that is over, or of a run that has made too many."""
+        handling = call.caller.handling
+        if self._over.done() and self._suspending is not None and isinstance(handling, Exception | None):
+            warn_once(
+                f"workflow {self._workflow.name} called {call.label} after its run had been suspended, so that call "
+                "happens only when the run's wait is over. Put slow work into steps, and use agent.sleep for timers"
+            )
+        await self._check_not_over()
+        if self._has_cancelled and (task := asyncio.current_task()) is self._code and task is not None:
+            task.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
+        self._call_count += 1
+        if self._call_count > RUN_CALLS:
+            raise QuotaExceeded(
+                f"run {self.id!r} has made {RUN_CALLS} calls, the maximum. "
+                "A longer loop starts its successor and returns",
+                reason=Reason.RUN_QUOTA,
+                metadata={"limit": str(RUN_CALLS)},
+            )
+
+    async def before_making(self, call: Call) -> None:
+        """Hold a call that has no kept outcome, if the run is cancelled or handed back."""
+        scope = call.caller.scope
+        if self._wants_cancel and not self._has_cancelled:
+            await self._cancel_at(call.caller)
+        self._is_replaying = False
+        if self._is_handed_back and not scope.inside:
+            self._activity.held += 1
+            try:
+                self._changed()
+                await asyncio.wait([self._over])
+            finally:
+                self._activity.held -= 1
+        await self._check_not_over()
+
+    def raise_if_lost(self, error: BaseException | None) -> None:
+        is_own = isinstance(error, StaleOwner) and not self._lease.is_held
+        if is_own or isinstance(error, Unavailable | Undecided):
+            if not self._over.done():
+                logger.warning("run %s of agent %s is left to be recovered: %s", self.id, self.agent[1], error)
+            self.abandon()
+            raise _suspended() from None
+
+    def is_expected_cancel(self, label: str) -> bool:
+        """Return whether a later execution takes the same way after this call was cancelled."""
+        return self._has_cancelled or label in _WAITS
+
+    # Where it differs from a plain run
+
+    async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
+        name = step.once_name(values)
+
+        async def look(_key: str) -> JSON:
+            found = await self._agent_log.find(name)
+            return found is not None and found.is_completed
+
+        return bool(await self.record(scope, "done", name, look))
+
+    def _saw_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...], *, is_done: bool) -> None:
+        """The answer is kept, so every execution makes the same calls."""
+
+    def _question_id(self, name: str) -> str:
+        """The node withdraws the questions of a run that ends, and knows them by the first part."""
+        return self._stored.token[:_QUESTION_ID_CHARS] + digest_of(name)[:_QUESTION_ID_CHARS]
+
+    async def _answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
+        wait = replace(await self._wait_of(call, timeout_s), question=question.id)
+        notes, key = self.outcomes.notes, digest_of([question.id, self._stored.retries])
+        if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
+            with suppress(TimeoutError):
+                return await self._people.ask(question, 0)
+            notes.add(ASKED, key, {})
+            await notes.write()
+        await self.waiting(wait, lambda: self._people.wait(question.agent, question.id, None))
+        try:
+            answer = await self._people.wait(question.agent, question.id, 0)
+        except TimeoutError:
+            error = TimeoutError(f"question {question.id!r} has no answer yet; it stays open")
+            mark_final(error)
+            raise error from None
+        with suppress(Invalid):
+            return check_answer(question, answer)
+        return await self._people.ask(question, timeout_s)  # That drops an answer which doesn't fit.
+
+    async def _invoke(
+        self, invoke: Invoke, call: Call, step: StepCall, scope: Scope, filled: Mapping[str, object]
+    ) -> JSON:
+        earlier = self._attempts.get(call.name, int(call.found is not None))
+        scope.attempt = self._attempts[call.name] = earlier + 1
+        if earlier:
+            name = call.name.removeprefix(f"{self.name}:")
+            self._output.add(
+                workflow_pb2.OutputEvent(kind=workflow_pb2.OUTPUT_KIND_RESET, step=name, attempt=earlier + 1)
+            )
+        result = await invoke(step, scope, filled)
+        await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
+        await self._check_not_over()
+        return result
+
+    # The life of the execution
+
+    async def _load(self) -> None:
+        stored = self._stored
+        if not stored.arguments:  # The claim's answer had no room for them.
+            whole = (await self.store.get(stored.agent, stored.id)).run
+            stored.arguments, stored.result = whole.arguments, whole.result
+        earlier = await self._agent_log.earlier(self.name) if stored.has_run_before else []
+        self._is_replaying = any(step.is_completed for step in earlier)
+        self._attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
+        if earlier:
+            await self._agent.steps.load(prefix=f"{self.name}:")
+            await self.outcomes.load(earlier)
+        if stored.result:  # The run has failed with this, and is retried.
+            failure = cast("dict[str, Any]", await self.store.load(stored.result))
+            await self.outcomes.notes.forget(self.outcomes.notes.named(failure.get("forget", ())))
+
+    async def _run_code(self) -> tuple[workflow_pb2.RunStatus.ValueType, JSON]:
+        """Return the status and the result with which the run ends, or raise `Suspended`."""
+        scope = Scope(self)
+        try:
+            result = await self._call_function(scope)
+            await self._check_not_over()
+            return workflow_pb2.RUN_STATUS_DONE, self._workflow.types.result_json(result)
+        except BaseException as error:
+            if (
+                isinstance(error, asyncio.CancelledError)
+                and cast("asyncio.Task[None]", asyncio.current_task()).cancelling()
+            ):
+                raise
+            await self._check_not_over()
+            self.raise_if_lost(error)
+            if self._has_cancelled and _is_cancel(error):
+                return workflow_pb2.RUN_STATUS_CANCELLED, None
+            return workflow_pb2.RUN_STATUS_FAILED, await self._failure(scope, error)
+
+    async def _call_function(self, scope: Scope) -> object:
+        arguments = await self.store.load(self._stored.arguments)
+        await self._check_not_over()
+        agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
+        function = self._workflow.with_arguments(agent, arguments)
+        with scope.entered():
+            code = self._code = (
+                asyncio.create_task(_awaited(function)) if self._blocking is None else _in_thread(function)
+            )
+        code.add_done_callback(_retrieve)
+        if self._wants_cancel:
+            self.cancel()
+        ends: list[asyncio.Future[Any]] = [code, self._over]
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        if self._over.done():
+            await asyncio.wait([code], timeout=_UNWIND_S)
+            raise Suspended
+        return code.result()
+
+    async def _failure(self, scope: Scope, error: BaseException) -> JSON:
+        scope.failures.has_ended = True
+        ending = [note for failure in scope.failures.that_ended(error) for note in failure.notes]
+        forget = [] if isinstance(error, GiveUp) else self.outcomes.notes.drop(ending)
+        await self.outcomes.notes.write()
+        frames = traceback.extract_tb(error.__traceback__)
+        if isinstance(error, GiveUp):
+            error = error.error
+        if not isinstance(error, Exception):
+            error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
+        own = [frame for frame in frames if "/tallystick/" not in frame.filename.replace("\\", "/")]
+        place = f"{own[-1].filename}:{own[-1].lineno}" if own else "its start"
+        logger.warning(
+            "run %s of agent %s has failed with %s at %s", self.id, self.agent[1], type(error).__name__, place
+        )
+        return {"error": stored_error(error), "forget": list(forget), "traceback": "".join(traceback.format_list(own))}
+
+    async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
+        self.has_ended = True
+        await self._output.flush()
+        await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
+        await self._check_not_over()
+        try:
+            await self._store_end(status, result)
+        except Refused as error:  # The result is too large, or names a payload that doesn't exist.
+            self.raise_if_lost(error)
+            await self._store_end(workflow_pb2.RUN_STATUS_FAILED, {"error": stored_error(error)})
+
+    async def _store_end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
+        request = workflow_pb2.EndRunRequest(
+            agent=self.store.ref(self.agent[1]),
+            number=self._stored.number,
+            epoch=self._stored.epoch,
+            status=status,
+            result=await self.store.values.store(result, None),
+            read_seq=0 if self._oldest_read is None else self._oldest_read + 1,
+            unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self._unseen,  # A retry gets them.
+            actor=self.store.actor,
+        )
+        await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
+
+    async def _watch_lease(self) -> None:
+        if await self._lease.wait_lost() and self._suspending is None:
+            self.abandon()
+
+    async def _watch_deadline(self) -> None:
+        if self._stored.deadline_unix_ms and not self._stored.cancel:
+            request = workflow_pb2.CancelRunRequest(agent=self.store.ref(self.agent[1]), id=self.id)
+            with suppress(Suspended, TallystickError), self.reaching_store():
+                await self._sleep_until(self._stored.deadline_unix_ms)
+                await self.store.write(lambda stub: stub.CancelRun, request)
+
+    # Waiting, and being suspended
+
+    async def _wait_of(self, call: Call, timeout_s: float | None) -> Wait:
+        until_unix_ms = self.outcomes.stored_deadline(call)
+        if until_unix_ms is None and timeout_s is not None:
+            until_unix_ms = await self.now_unix_ms() + math.ceil(timeout_s * 1000) if timeout_s > 0 else _OVER
+            if until_unix_ms != _OVER:
+                await self.outcomes.store_deadline(call, until_unix_ms)
+        await self.outcomes.notes.write()
+        return Wait(until_unix_ms, bool(call.caller.scope.inside))
+
+    async def _sleep_until(self, unix_ms: int) -> None:
+        while unix_ms != _OVER and (left_ms := unix_ms - await self.now_unix_ms()) > 0:  # noqa: ASYNC110 - a timer
+            await asyncio.sleep(min(left_ms / 1000, _LONGEST_NAP_S))
+
+    async def _take_message(self, call: Call, wait: Wait) -> JSON:
+        ref, store = self.store.ref(self.agent[1]), self.store
+        request = workflow_pb2.TakeMessageRequest(
+            agent=ref, epoch=self._stored.epoch, step=call.name, actor=store.actor
+        )
+
+        async def has_message() -> bool:
+            watch = workflow_pb2.WatchInboxRequest(agent=ref)
+            async with aclosing(
+                store.follow(lambda stub: stub.WatchInbox, watch, workflow_pb2.WatchInboxResponse)
+            ) as news:
+                while not (await anext(news)).has_message:
+                    pass
+            return True
+
+        while not (
+            text := (await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))).value
+        ):
+            if wait.until_unix_ms == _OVER or not await self.waiting(replace(wait, wants_message=True), has_message):
+                return await self.outcomes.keep(call, None)
+        self.outcomes.was_kept(call)
+        return await store.values.restored(decode(text))
+
+    def _changed(self) -> None:
+        """Start the time after which the run is suspended, or stop it if the code is doing something."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        is_idle = self._activity.is_idle and self._suspending is None and not self._over.done()
+        self._idle_timer = self.loop.call_later(self._patience_s, self._begin_suspending) if is_idle else None
+        self._on_change()
+
+    def _begin_suspending(self) -> None:
+        with outside_runs():
+            self._suspending = asyncio.create_task(self._suspend(list(self._activity.waits), self._activity.held))
+
+    async def _suspend(self, waits: list[Wait], held: int) -> None:
+        times = [max(1, wait.until_unix_ms) for wait in waits if wait.until_unix_ms is not None]
+        request = workflow_pb2.SuspendRunRequest(
+            agent=self.store.ref(self.agent[1]),
+            number=self._stored.number,
+            epoch=self._stored.epoch,
+            wake_unix_ms=1 if held else min(times, default=0),
+            wants_message=any(wait.wants_message for wait in waits),
+            questions=[wait.question for wait in waits if wait.question],
+            runs=[wait.run for wait in waits if wait.run],
+            knows_cancel=self._has_cancelled,
+            actor=self.store.actor,
+        )
+        try:
+            await self._output.flush()
+            await self._calls.background.settle(self.agent[1])
+            await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
+        except TallystickError as error:
+            if error.reason is Reason.RUN_CIRCLE:
+                self._suspending, awaited = None, int(error.metadata["awaited"])
+                self._interrupt(error, lambda wait: wait.run == awaited)
+                self._changed()
+                return
+        self._mark_over()
+
+    def _mark_over(self) -> None:
+        if not self._over.done():
+            self._over.set_result(None)
+            self._interrupt(Suspended(), lambda _: True)
+            self._changed()
+            self._lease.lose()
+
+    def _interrupt(self, error: BaseException, which: Callable[[Wait], bool]) -> None:
+        for wait, interrupt in self._activity.waits.items():
+            if which(wait) and not interrupt.done():
+                interrupt.set_result(error)
+
+    async def _check_not_over(self) -> None:
+        """Raise `Suspended` if the run was suspended. If the node is just deciding that, wait for it."""
+        if self._suspending is not None and not self._over.done():
+            await asyncio.wait([self._suspending, self._over], return_when=asyncio.FIRST_COMPLETED)
+        if self._over.done():
+            raise _suspended()
+
+    # Cancelling
+
+    async def _cancel_at(self, caller: Caller) -> None:
+        """Raise the cancel at this call, once the calls beside it have got their kept results."""
+        if self._blocking is not None:
+            if self._take_cancel():
+                raise Cancelled
+            return
+        cancelled = self.loop.create_future()
+        self._before_cancel.append(cancelled)
+        await caller.scope.order.turn(math.inf)
+        self.loop.call_soon(self._deliver_cancel)  # A task that cancels itself would get the error twice.
+        await cancelled
+
+    def _take_cancel(self) -> bool:
+        """Return True once, if the run is to be cancelled."""
+        is_due = self._wants_cancel and not self._has_cancelled
+        self._has_cancelled |= is_due
+        return is_due
+
+    def _deliver_cancel(self) -> None:
+        if self._code is None or not self._take_cancel():
+            return
+        self._is_replaying = False
+        if self._blocking is not None:
+            self._interrupt(Cancelled(), lambda _: True)
+            return
+        self._code.cancel()
+        for cancelled in self._before_cancel:
+            cancelled.cancel()
+
+
+class _GatedOutcomes(Outcomes):
+    """Lets the execution see each call begin and end."""
+
+    def __init__(self, execution: Execution, agent: str, run: str, log: AgentLog) -> None:
+        super().__init__(agent, run, "", log)
+        self._execution = execution
+
+    async def recall(self, call: Call) -> Call:
+        execution, is_made = self._execution, False
+        execution.call_begins(call.caller.scope)
+        try:
+            await execution.before_recall(call)
+            with execution.reaching_store():
+                call = await super().recall(call)
+            if not call.is_kept:
+                await execution.before_making(call)
+                is_made = True
+            return call
+        finally:
+            if not is_made:
+                execution.call_ends(call.caller.scope)
+
+    async def ended(self, call: Call, error: BaseException | None, *, is_poll: bool = False) -> None:
+        try:
+            self._execution.raise_if_lost(error)
+            await super().ended(call, error, is_poll=is_poll)
+        finally:
+            self._execution.call_ends(call.caller.scope)
+
+    def continues(self, scope: Scope) -> None:
+        if self._execution.is_expected_cancel(scope.cancelled):
+            scope.cancelled = ""
+        super().continues(scope)
+
+
+def current_execution() -> Execution | None:
+    """Return the execution that the calling code belongs to, or None."""
+    scope = CURRENT.get()
+    return scope.run if scope is not None and isinstance(scope.run, Execution) and not scope.run.has_ended else None
+
+
+def _caller() -> Caller:
+    return cast("Scope", CURRENT.get()).caller(is_thread=caller_thread.get() is not None)
+
+
+def _suspended() -> Suspended:
+    """Return the exception. asyncio need not log it if nobody awaits the task that it ends."""
+    if (task := asyncio.current_task()) is not None:
+        task.add_done_callback(_retrieve)
+    return Suspended("the run has given up this worker, and continues later")
+
+
+def _retrieve(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
+
+
+def _is_cancel(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_cancel, error.exceptions))
+    return isinstance(error, asyncio.CancelledError | Cancelled)
+
+
+async def _awaited(function: Callable[[], Awaitable[object]]) -> object:
+    try:
+        return await function()
+    except SystemExit as error:  # It would end the event loop, with all other runs.
+        raise RuntimeError("the workflow called sys.exit") from error
+
+
+def _in_thread(function: Callable[[], object]) -> asyncio.Future[object]:
+    """Call a function on a thread of its own, which doesn't keep the program from ending."""
+    future: concurrent.futures.Future[object] = concurrent.futures.Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - the execution gets it
+            future.set_exception(error)
+
+    future.set_running_or_notify_cancel()
+    threading.Thread(target=contextvars.copy_context().run, args=(call,), name="tallystick-run", daemon=True).start()
+    return asyncio.wrap_future(future)

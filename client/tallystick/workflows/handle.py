@@ -1,0 +1,288 @@
+"""`RunHandle`: wait for a run, read its output, cancel and retry it. Also the other writes, which runs record."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Any, Generic, TypeVar, cast
+
+from tallystick._model.json import JSON, check_text, decode
+from tallystick.errors import Compacted, Invalid
+from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.retry import mark_final
+from tallystick.runs.run import recorded
+from tallystick.runs.stored_errors import rebuilt_error
+from tallystick.v1 import common_pb2, workflow_pb2
+from tallystick.workflows.execution import Execution, Wait, current_execution
+from tallystick.workflows.store import WorkflowStore, milliseconds
+from tallystick.workflows.values import (
+    STATUSES,
+    OutputEvent,
+    RunCancelled,
+    RunInfo,
+    RunStatus,
+    ScheduleInfo,
+    WorkersLost,
+    run_info,
+    schedule_info,
+    why_cancelled,
+)
+
+ResultT = TypeVar("ResultT")
+
+logger = logging.getLogger(__name__)
+
+
+class RunHandle(Generic[ResultT]):
+    """One stored run. `Agent.start` and `Agent.get_run` return it, and any client can have one for the same run.
+
+    Every method raises `NotFound` (`RUN_NOT_FOUND`) if the run doesn't exist, or has been removed.
+    """
+
+    def __init__(self, store: WorkflowStore, agent: str, run_id: str, types: Types | None = None) -> None:
+        check_text(id=run_id)
+        self._store = store
+        self._agent = agent
+        self._id = run_id
+        self._types = types
+
+    def __repr__(self) -> str:
+        return f"RunHandle({self._agent!r}, {self._id!r})"
+
+    @property
+    def agent(self) -> str:
+        """The name of the run's agent."""
+        return self._agent
+
+    @property
+    def id(self) -> str:
+        """The id of the run, which is unique for its agent."""
+        return self._id
+
+    async def result(self, *, timeout_s: float | None = None) -> ResultT:
+        """Wait until the run has ended, and return its result or raise its error.
+
+        A workflow that waits here gives up its worker meanwhile, and remembers the outcome.
+
+        Args:
+            timeout_s: how long to wait. The run continues afterwards.
+
+        Raises:
+            RunCancelled: the run was cancelled.
+            WorkersLost: the run has lost more workers than its `max_recoveries`.
+            TimeoutError: it has not ended in time.
+            Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
+        """
+        if timeout_s is not None:
+            milliseconds("timeout_s", timeout_s)
+        execution = current_execution()
+        identity: JSON = [self._store.namespace, self._agent, self._id]
+        if execution is not None and execution.store.is_same(self._store):
+            own = RunHandle[JSON](execution.store, self._agent, self._id)  # This client may be on another event loop.
+            value = await execution.wait("run.result", identity, timeout_s, lambda wait: own._awaited(execution, wait))
+        else:
+            value = await recorded("run.result", identity, lambda _: self._waited(timeout_s))
+        return cast("ResultT", value if self._types is None else self._types.convert("return", value))
+
+    async def status(self) -> RunStatus:
+        """Return the status of the run: queued, running, waiting, done, failed or cancelled."""
+
+        async def read(_key: str) -> JSON:
+            return STATUSES[(await self._store.get(self._agent, self._id, is_brief=True)).run.status].value
+
+        return RunStatus(cast("str", await recorded("run.status", [self._agent, self._id], read)))
+
+    async def info(self) -> RunInfo:
+        """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
+        found = await self._store.get(self._agent, self._id)
+        run, info = found.run, run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
+        info = replace(info, arguments=await self._store.load(run.arguments))
+        if info.status is RunStatus.FAILED:
+            error = await self._error(run)
+            return replace(info, error=f"{type(error).__name__}: {error}")
+        return replace(info, result=await self._store.load(run.result)) if info.status is RunStatus.DONE else info
+
+    async def cancel(self, *, force: bool = False) -> None:
+        """Cancel the run and its children, without waiting for their ends. A run that has ended stays as it is.
+
+        A queued run ends at once. Otherwise its code gets `asyncio.CancelledError`, or `tallystick.Cancelled` if it is
+        blocking, and the steps that it calls afterwards still run.
+
+        Args:
+            force: end the runs at once, without their workers. Nothing is cleaned up.
+        """
+        store = self._store
+        request = workflow_pb2.CancelRunRequest(
+            agent=store.ref(self._agent), id=self._id, is_forced=force, actor=store.actor
+        )
+
+        async def write(_key: str) -> None:
+            await store.write(lambda stub: stub.CancelRun, request)
+
+        await recorded("run.cancel", [self._agent, self._id, force], write)
+
+    async def retry(self) -> None:
+        """Queue a failed run again. It keeps its results, and forgets only the error that ended it.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, the run has not failed.
+            Compacted: retention has removed a state that the run had read.
+        """
+        store = self._store
+
+        async def read(_key: str) -> JSON:
+            return (await store.get(self._agent, self._id, is_brief=True)).run.retries
+
+        async def write(_key: str) -> None:
+            request = workflow_pb2.RetryRunRequest(agent=store.ref(self._agent), id=self._id, retries=retries)
+            if (await store.write(lambda stub: stub.RetryRun, request)).has_later_writes:
+                logger.warning(
+                    "agent %s has been written to since run %s failed; the run still sees the states that it read then",
+                    self._agent,
+                    self._id,
+                )
+
+        retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
+        await recorded("run.retry", [self._agent, self._id], write)
+
+    async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent, None]:
+        """Yield what the run emits, each event once and in order, until an event of the kind "end".
+
+        Example:
+            async for event in run.output(after=last_event_id):
+                if event.kind == "value":
+                    print(event.value, end="")
+
+        Args:
+            after: the `seq` of the last event that the reader has. It may be text, as from a `Last-Event-ID` header.
+
+        Raises:
+            Compacted: the run ended so long ago that its output has been removed.
+        """
+        text = str(after or 0).strip()
+        if not (text.isascii() and text.isdigit() and len(text) < 19):
+            raise Invalid(f"after must be the seq of an event, not {text[:50]!r}", metadata={"field": "after"})
+        request = workflow_pb2.FollowRunRequest(
+            agent=self._store.ref(self._agent), id=self._id, wants_output=True, after_seq=int(text)
+        )
+        async with aclosing(self._follow(request)) as responses:
+            async for response in responses:
+                run = response.run
+                if run.outputs > request.after_seq and not run.output_bytes:
+                    raise Compacted(f"the output of run {self._id!r} has been removed", advice="Use the run's result.")
+                for event in response.output:
+                    request.after_seq, step = event.seq, event.step if event.attempt else ""
+                    if event.kind == workflow_pb2.OUTPUT_KIND_VALUE:
+                        value = await self._store.values.restored(decode(event.value))
+                        yield OutputEvent(event.seq, "value", value, step, event.attempt)
+                    elif event.kind == workflow_pb2.OUTPUT_KIND_RESET:
+                        yield OutputEvent(event.seq, "reset", None, step, event.attempt)
+                if response.is_last:
+                    yield OutputEvent(run.outputs, "end", STATUSES[run.status].value)
+                    return
+
+    def _follow(self, request: workflow_pb2.FollowRunRequest) -> AsyncGenerator[workflow_pb2.FollowRunResponse, None]:
+        return self._store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)
+
+    async def _ended(self) -> workflow_pb2.RunInfo:
+        request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
+        async with aclosing(self._follow(request)) as responses:
+            while not (response := await anext(responses)).is_last:
+                pass
+        return response.run
+
+    async def _waited(self, timeout_s: float | None) -> JSON:
+        try:
+            async with asyncio.timeout(timeout_s):
+                run = await self._ended()
+        except TimeoutError:
+            run = (await self._store.get(self._agent, self._id)).run
+        return await self._outcome(run)
+
+    async def _awaited(self, execution: Execution, wait: Wait) -> JSON:
+        run = (await self._store.get(self._agent, self._id)).run
+        if not STATUSES[run.status].has_ended:
+            execution.check_other_agent(self._agent)
+            run = await execution.waiting(replace(wait, run=run.number), self._ended) or run
+        return await self._outcome(run)
+
+    async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:
+        match STATUSES[run.status]:
+            case RunStatus.DONE:
+                return await self._store.load(run.result)
+            case RunStatus.FAILED:
+                raise await self._error(run)
+            case RunStatus.CANCELLED:
+                raise RunCancelled(f"run {self._id!r} of agent {self._agent!r} has no result: {why_cancelled(run)}")
+            case status:
+                raise TimeoutError(f"run {self._id!r} of agent {self._agent!r} is still {status}")
+
+    async def _error(self, run: workflow_pb2.RunInfo) -> Exception:
+        stored = cast("dict[str, Any]", await self._store.load(run.result))
+        if "error" in stored:
+            error = rebuilt_error(stored["error"])
+            if frames := stored.get("traceback"):
+                error.add_note(f"Run {self._id} of agent {self._agent} raised it here:\n{frames.rstrip()}")
+            mark_final(error)
+            return error
+        return WorkersLost(
+            f"run {self._id!r} of agent {self._agent!r} has lost {stored['lost_workers']} workers without completing a "
+            "step in between. Find out what ends them, and then call retry()"
+        )
+
+
+async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: JSON) -> str:
+    """Store a run and return its id. A run that calls this starts it once, and a workflow becomes its parent."""
+    execution, given_id = current_execution(), request.id
+    if execution is not None and execution.store.is_same(store):
+        request.parent.agent, request.parent.id = execution.agent[1], execution.id
+
+    async def write(key: str) -> JSON:
+        request.id = given_id or key[-20:] or store.calls.runtime.new_key()[-20:]
+        return (await store.start(request, arguments)).id
+
+    identity: JSON = [store.namespace, request.agent.agent, request.workflow, given_id, arguments]
+    return cast("str", await recorded("agent.start", identity, write))
+
+
+async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None) -> None:
+    """Add a message to an inbox. A run that calls this sends it once."""
+    if message is None:
+        raise Invalid(
+            "a message cannot be None, which `receive` returns if there is none", metadata={"field": "message"}
+        )
+    value = to_json(message)
+
+    async def write(key: str) -> None:
+        await store.send(ref, value, store.calls.key(given_key or key))
+
+    await recorded("agent.send", [store.namespace, ref.agent, value, given_key], write)
+
+
+async def schedule(
+    store: WorkflowStore, ref: common_pb2.AgentRef, name: str, workflow: str, arguments: JSON, cron: str, timezone: str
+) -> ScheduleInfo:
+    """Set a schedule. A run that calls this sets it once, so it doesn't undo later changes."""
+
+    async def write(_key: str) -> JSON:
+        text = await store.values.store(arguments, None)
+        request = workflow_pb2.SetScheduleRequest(
+            agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
+        )
+        return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
+
+    stored = await recorded("agent.schedule", [ref.agent, name, workflow, arguments, cron, timezone], write)
+    return schedule_info(workflow_pb2.ScheduleInfo.FromString(cast("bytes", stored)))
+
+
+async def unschedule(store: WorkflowStore, ref: common_pb2.AgentRef, name: str) -> None:
+    """Delete a schedule. A run that calls this deletes it once."""
+    check_text(name=name)
+
+    async def write(_key: str) -> None:
+        await store.write(lambda stub: stub.DeleteSchedule, workflow_pb2.DeleteScheduleRequest(agent=ref, name=name))
+
+    await recorded("agent.unschedule", [ref.agent, name], write)

@@ -1,0 +1,208 @@
+"""The requests for the runs, inboxes and schedules of a namespace."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+
+from tallystick._model.json import JSON, JSONLike, check_text, decode
+from tallystick._model.log import Consistency
+from tallystick._rpc.calls import AnswerT, AttemptError, Calls, RequestT
+from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._rpc.retry import Retry
+from tallystick._rpc.watch import read_watch
+from tallystick.errors import Invalid
+from tallystick.payloads.payloads import Payloads
+from tallystick.runs.large_results import LargeResults
+from tallystick.v1 import common_pb2, workflow_pb2
+from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, ScheduleInfo, run_info, schedule_info
+
+if TYPE_CHECKING:
+    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
+
+    from tallystick.v1.workflow_pb2_grpc import WorkflowServiceAsyncStub as Stub
+
+Duration: TypeAlias = timedelta | float
+"""A `timedelta`, or seconds."""
+
+IfBusy: TypeAlias = Literal["queue", "reject", "interrupt"]
+
+LONGEST_S: Final = 100 * 365 * 86400
+"""Maximum length of a sleep, a delay or a timeout in a workflow."""
+
+_IF_BUSY: Final = {
+    "queue": workflow_pb2.IF_BUSY_UNSPECIFIED,
+    "reject": workflow_pb2.IF_BUSY_REJECT,
+    "interrupt": workflow_pb2.IF_BUSY_INTERRUPT,
+}
+_PAGE: Final = 200
+
+
+class WorkflowStore:
+    """The runs, inboxes and schedules of one namespace."""
+
+    def __init__(self, calls: Calls, namespace: str, actor: str) -> None:
+        self.calls: Final = calls
+        self.namespace: Final = namespace
+        self.actor: Final = actor
+        payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
+        self.values: Final = LargeResults(payloads, calls.guard)
+
+    def ref(self, agent: str) -> common_pb2.AgentRef:
+        return common_pb2.AgentRef(namespace=self.namespace, agent=agent)
+
+    def is_same(self, other: WorkflowStore) -> bool:
+        """Return whether both reach the same namespace of the same cluster."""
+        addresses, others = ({each.address for each in store.calls.endpoints.all()} for store in (self, other))
+        return self.namespace == other.namespace and not addresses.isdisjoint(others)
+
+    async def load(self, text: bytes) -> JSON:
+        """Return a stored value as the program gets it."""
+        return await self.values.restored(decode(await self.values.load(text, None)))
+
+    async def write(
+        self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT, key: str = ""
+    ) -> AnswerT:
+        """Send a write that is safe to repeat."""
+        with needs_upgraded_nodes("a workflow"):
+            answer = await self.calls.write(lambda node: method(node.workflows), request, key=key, timeout_s=None)
+        self.calls.session.saw_header(answer.header)
+        return answer
+
+    async def read(
+        self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT
+    ) -> AnswerT:
+        with needs_upgraded_nodes("a workflow"):
+            return await self.calls.read(
+                lambda node: method(node.workflows), request, consistency=Consistency.LINEARIZABLE, timeout_s=None
+            )
+
+    async def follow(
+        self,
+        method: Callable[[Stub], UnaryStreamMultiCallable[RequestT, AnswerT]],
+        request: RequestT,
+        response_type: type[AnswerT],
+    ) -> AsyncGenerator[AnswerT, None]:
+        """Yield the messages of a stream. If its node fails, `request` is sent to another, as it is by then."""
+        calls, retry = self.calls, None
+        with needs_upgraded_nodes("a workflow"):
+            while True:
+                calls.check_open()
+                endpoint = calls.endpoints.for_any(calls.runtime.clock())
+                stream = read_watch(calls, endpoint, lambda node: method(node.workflows), request, response_type)
+                try:
+                    async with aclosing(stream) as responses:
+                        async for response in responses:
+                            retry = None
+                            endpoint.succeeded()
+                            calls.session.saw_header(response.header)
+                            yield response
+                except AttemptError as attempt:
+                    calls.failed(endpoint, attempt.failure)
+                    retry = retry or Retry(math.inf, calls.runtime.rng)
+                    await asyncio.sleep(retry.after(attempt.failure, calls.runtime.clock()))
+
+    async def get(self, agent: str, run_id: str, *, is_brief: bool = False) -> workflow_pb2.RunResponse:
+        request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
+        return await self.read(lambda stub: stub.GetRun, request)
+
+    async def start(self, request: workflow_pb2.StartRunRequest, arguments: JSON) -> workflow_pb2.RunInfo:
+        request.arguments, request.actor = await self.values.store(arguments, None), self.actor
+        return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
+
+    async def runs(
+        self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
+    ) -> AsyncGenerator[RunInfo, None]:
+        """Yield runs, the newest first. See `Client.runs`."""
+        async with aclosing(self.pages(prefix, agent, workflow, status)) as pages:
+            async for page in pages:
+                for run in page.runs:
+                    yield run_info(run, page.now_unix_ms, is_paused=page.is_paused)
+
+    async def pages(
+        self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
+    ) -> AsyncGenerator[workflow_pb2.ListRunsResponse, None]:
+        check_text(prefix=prefix, agent=agent, workflow=workflow)
+        request = workflow_pb2.ListRunsRequest(
+            namespace=self.namespace,
+            prefix=prefix,
+            agent=agent,
+            workflow=workflow,
+            statuses=_status_numbers(status),
+            limit=_PAGE,
+        )
+        while True:
+            page = await self.read(lambda stub: stub.ListRuns, request)
+            yield page
+            if not page.next_below:
+                return
+            request.below = page.next_below
+
+    async def resume(self) -> bool:
+        return (await self.write(lambda stub: stub.ResumeRuns, workflow_pb2.ResumeRunsRequest())).was_paused
+
+    async def send(self, ref: common_pb2.AgentRef, message: JSONLike, key: str) -> None:
+        request = workflow_pb2.SendMessageRequest(agent=ref, key=key, value=self.values.text(message), actor=self.actor)
+        await self.write(lambda stub: stub.SendMessage, request, key)
+
+    async def schedules(self, prefix: str) -> AsyncGenerator[ScheduleInfo, None]:
+        check_text(prefix=prefix)
+        request = workflow_pb2.ListSchedulesRequest(namespace=self.namespace, prefix=prefix, limit=_PAGE)
+        while True:
+            page = await self.read(lambda stub: stub.ListSchedules, request)
+            for schedule in page.schedules:
+                yield schedule_info(schedule)
+            if not page.more:
+                return
+            request.after_agent, request.after_name = page.schedules[-1].agent, page.schedules[-1].name
+
+
+def start_request(
+    ref: common_pb2.AgentRef,
+    workflow: str,
+    run_id: str | None,
+    at: datetime | Duration | None,
+    timeout: Duration | None,
+    if_busy: IfBusy,
+) -> workflow_pb2.StartRunRequest:
+    """Check the options of `Agent.start`, and return its request without the arguments."""
+    if if_busy not in _IF_BUSY:
+        raise Invalid(f"if_busy is 'queue', 'reject' or 'interrupt', not {if_busy!r}", metadata={"field": "if_busy"})
+    if run_id == "" or not isinstance(run_id, str | None):
+        raise Invalid("the id of a run is a text that is not empty", metadata={"field": "id"})
+    check_text(workflow=workflow, id=run_id)
+    return workflow_pb2.StartRunRequest(
+        agent=ref,
+        id=run_id or "",
+        workflow=workflow,
+        at_unix_ms=unix_ms_of("at", at) if isinstance(at, datetime) else 0,
+        delay_ms=0 if at is None or isinstance(at, datetime) else milliseconds("at", at),
+        timeout_ms=0 if timeout is None else max(1, milliseconds("timeout", timeout)),
+        if_busy=_IF_BUSY[if_busy],
+    )
+
+
+def milliseconds(field: str, duration: Duration) -> int:
+    """Return a duration in milliseconds, rounded up; 0 for a negative one."""
+    seconds: Any = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not abs(seconds) <= LONGEST_S:
+        raise Invalid(f"{field} must be a timedelta or seconds, of at most 100 years", metadata={"field": field})
+    return max(0, math.ceil(seconds * 1000))
+
+
+def unix_ms_of(field: str, time: datetime) -> int:
+    """Return a time in milliseconds since 1970, rounded up."""
+    if time.utcoffset() is None:
+        raise Invalid(f"{field} needs a time zone, since workers may be in another one", metadata={"field": field})
+    return max(1, math.ceil(time.timestamp() * 1000))
+
+
+def _status_numbers(status: str | Iterable[str] | None) -> list[workflow_pb2.RunStatus.ValueType]:
+    wanted = {each.lower() for each in ([status] if isinstance(status, str) else status or ())}
+    if unknown := sorted(wanted - set(RunStatus)):
+        raise Invalid(f"a status is one of {', '.join(RunStatus)}, not {unknown[0]!r}", metadata={"field": "status"})
+    return [number for number, each in STATUSES.items() if each in wanted]

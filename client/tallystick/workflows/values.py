@@ -1,0 +1,213 @@
+"""What programs learn about runs, their output and schedules, and the exceptions of workflows."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal, NamedTuple, cast
+
+from tallystick._model.json import JSON, decode, to_time
+from tallystick.v1 import workflow_pb2
+
+UNSERVED_S: Final = 5.0
+"""A run that has been ready for this many seconds counts as one that no worker takes."""
+
+
+class Cancelled(BaseException):
+    """Raised once in a blocking workflow that is cancelled, at its next call. Async code gets `asyncio.CancelledError`.
+
+    Steps that the code calls afterwards still run, so it can clean up in `finally`.
+    """
+
+
+class Suspended(BaseException):
+    """Unwinds a workflow whose run has given up this worker. The run continues later, so don't catch it."""
+
+
+class RunCancelled(Exception):
+    """Raised by `RunHandle.result` for a run that was cancelled, was interrupted, or took longer than its `timeout`."""
+
+
+class WorkersLost(Exception):
+    """Raised by `RunHandle.result` for a run that failed because it lost more workers than `max_recoveries`."""
+
+
+class RunStatus(enum.StrEnum):
+    """The status of a run. Each one equals its name in lower case."""
+
+    QUEUED = "queued"
+    RUNNING = "running"
+    WAITING = "waiting"
+    DONE = "done"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run is done, has failed or was cancelled."""
+        return self in (RunStatus.DONE, RunStatus.FAILED, RunStatus.CANCELLED)
+
+
+class RunName(NamedTuple):
+    """The agent of a run, and the run's id."""
+
+    agent: str
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class RunInfo:
+    """A run as the store knows it.
+
+    Attributes:
+        detail: says in words why the run is not running, or why it was cancelled; otherwise "".
+        parent: the run that started it, or None.
+        schedule: the name of the schedule that started it, or "".
+        due: when a queued run is due, or when a waiting one wakes at the latest; otherwise None.
+        behind: the id of the run that a queued run waits behind, or "".
+        questions, awaited: the ids of the questions, and the runs, that a waiting run waits for.
+        worker: the worker that executes it, or did so last.
+        recoveries: how often it has lost a worker.
+        usage: the sums of `tallystick.usage`, with those of its children.
+        steps_prefix: the prefix of its steps, for `Steps.list`.
+        arguments: `{"args": [...], "kwargs": {...}}`. Listings leave out this and the next two.
+        result: the result of a run that is done.
+        error: the class and message of the error of a run that has failed.
+    """
+
+    agent: str
+    id: str
+    workflow: str
+    status: RunStatus
+    detail: str
+    parent: RunName | None
+    schedule: str
+    actor: str
+    created: datetime
+    due: datetime | None
+    started: datetime | None
+    ended: datetime | None
+    behind: str
+    wants_message: bool
+    questions: tuple[str, ...]
+    awaited: tuple[RunName, ...]
+    worker: str
+    recoveries: int
+    retries: int
+    usage: dict[str, float]
+    steps_prefix: str
+    arguments: JSON = None
+    result: JSON = None
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OutputEvent:
+    """One event of a run's output.
+
+    Attributes:
+        seq: its number. Pass it as `after` to continue behind it.
+        kind: "value" has something that the run emitted. "reset" means that `step` is attempted again, so its earlier
+            values no longer count. "end" is the last event, and its value is the status of the run.
+        step, attempt: the step that emitted it, and the number of the attempt; "" and 0 outside a step.
+    """
+
+    seq: int
+    kind: Literal["value", "reset", "end"]
+    value: JSON = None
+    step: str = ""
+    attempt: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleInfo:
+    """A schedule. `due` is its next time, and `last_run` the id of the newest run that it has started, or ""."""
+
+    agent: str
+    name: str
+    workflow: str
+    cron: str
+    timezone: str
+    due: datetime
+    last_run: str
+
+
+STATUSES: Final = {workflow_pb2.RunStatus.Value(f"RUN_STATUS_{each.name}"): each for each in RunStatus}
+"""The status for each number of the wire format."""
+
+_CANCELS: Final = {
+    workflow_pb2.RUN_CANCEL_REQUESTED: "it was cancelled",
+    workflow_pb2.RUN_CANCEL_TIMEOUT: "it took longer than its timeout",
+    workflow_pb2.RUN_CANCEL_INTERRUPTED: "a later run interrupted it",
+}
+
+
+def steps_name(token: str) -> str:
+    """Return the first part of the names of a run's steps. Plain runs count down, and never reach this number."""
+    return f"run::{token}:00000000"
+
+
+def why_cancelled(run: workflow_pb2.RunInfo) -> str:
+    """Return why a run is to be cancelled, or ""."""
+    return _CANCELS.get(run.cancel, "")
+
+
+def run_info(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
+    """Convert a run, without its arguments and result."""
+    status = STATUSES[run.status]
+    return RunInfo(
+        agent=run.agent,
+        id=run.id,
+        workflow=run.workflow,
+        status=status,
+        detail=_detail(run, now_unix_ms, is_paused=is_paused),
+        parent=RunName(run.parent.agent, run.parent.id) if run.HasField("parent") else None,
+        schedule=run.schedule,
+        actor=run.actor,
+        created=to_time(run.created_unix_ms),
+        due=None if status.has_ended else _time(run.due_unix_ms),
+        started=_time(run.started_unix_ms),
+        ended=_time(run.ended_unix_ms),
+        behind=run.behind,
+        wants_message=run.wants_message,
+        questions=tuple(run.questions),
+        awaited=tuple(RunName(each.agent, each.id) for each in run.awaited),
+        worker=run.holder,
+        recoveries=run.recoveries,
+        retries=run.retries,
+        usage=cast("dict[str, float]", decode(run.usage)),
+        steps_prefix=f"{steps_name(run.token)}:",
+    )
+
+
+def schedule_info(schedule: workflow_pb2.ScheduleInfo) -> ScheduleInfo:
+    """Convert a schedule."""
+    names = schedule.agent, schedule.name, schedule.workflow
+    return ScheduleInfo(*names, schedule.cron, schedule.timezone, to_time(schedule.due_unix_ms), schedule.last_run)
+
+
+def _time(unix_ms: int) -> datetime | None:
+    return to_time(unix_ms) if unix_ms else None
+
+
+def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> str:
+    status = STATUSES[run.status]
+    if status.has_ended or status is RunStatus.RUNNING:
+        return why_cancelled(run)
+    if is_paused:
+        return "the store was restored, and starts nothing until `tallystick run resume`"
+    if run.behind:
+        return f"it is behind run {run.behind}"
+    if 0 < run.ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000:
+        return f"no worker takes it: none runs the workflow {run.workflow} for this agent, or all are busy"
+    awaited = [
+        *(["a message"] if run.wants_message else []),
+        *(f"the answer to question {each}" for each in run.questions[:1]),
+        *(f"run {each.id} of agent {each.agent}" for each in run.awaited[:1]),
+        *([f"{len(run.awaited) - 1} more runs"] if len(run.awaited) > 1 else []),
+        *([f"{to_time(run.due_unix_ms):%Y-%m-%d %H:%M:%S} UTC"] if run.due_unix_ms > now_unix_ms else []),
+    ]
+    if awaited:
+        return "it waits for " + " or ".join(awaited)
+    return "" if run.ready_unix_ms else "another client holds the lease of its agent"

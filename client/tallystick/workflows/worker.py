@@ -1,0 +1,308 @@
+"""`Worker`: claims the runs that are due, and executes them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from types import TracebackType
+from typing import Any, Final, Self
+
+from tallystick._model.json import JSON, check_text
+from tallystick._model.log import Consistency
+from tallystick._rpc.retry import wait_s
+from tallystick.errors import Invalid, Reason, Refused, TallystickError
+from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.lease import holder_name
+from tallystick.runs.pause import PauseGrants, PauseLeases
+from tallystick.runs.run import recorded
+from tallystick.runs.scope import outside_runs
+from tallystick.v1 import lease_pb2, workflow_pb2
+from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.execution import Blocking, Execution
+from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.output import OutputWriter
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.values import RunStatus
+from tallystick.workflows.workflow_agent import WorkflowAgent
+
+CONCURRENCY: Final = 10
+"""Default number of runs that a worker executes at the same time."""
+GRACE_S: Final = 30.0
+"""Default time that a stopping worker waits for the steps in progress."""
+CLAIMED_AT_ONCE: Final = 50
+"""Maximum number of runs that one request claims."""
+
+_LOOK_FOR_DEAD_S: Final = 0.2
+
+logger = logging.getLogger(__name__)
+
+
+class Worker:
+    """Executes runs of workflows within its block: `async with client.worker(turn): ...`. It can be used once.
+
+    Any number of workers, in any processes, can share the same workflows. Leaving the block lets the steps in progress
+    finish, and hands the runs back, so that another worker continues them.
+    """
+
+    def __init__(
+        self,
+        store: WorkflowStore,
+        workflows: Sequence[Workflow[Any]],
+        *,
+        concurrency: int,
+        prefix: str,
+        ttl_s: float,
+        grace_s: float,
+        blocking: Blocking | None,
+        agent: str = "",
+    ) -> None:
+        _check(workflows, concurrency, ttl_s, grace_s, is_blocking=blocking is not None)
+        check_text(prefix=prefix)
+        self._store, self._calls = store, store.calls
+        self._workflows = {each.name: each for each in workflows}
+        self._concurrency, self._ttl_s, self._grace_s, self._blocking = concurrency, ttl_s, grace_s, blocking
+        holder = holder_name(store.actor or "worker", self._calls.runtime.new_key())
+        self._work = workflow_pb2.Work(
+            namespace=store.namespace, workflows=self._workflows, prefix=prefix, agent=agent, holder=holder
+        )
+        self._executions: dict[asyncio.Task[None], Execution] = {}
+        self._cancelled: frozenset[int] = frozenset()
+        self._other_holders: Sequence[str] = ()
+        self._has_work = False
+        self._news = asyncio.Event()
+        self._is_stopping = False
+        self._serving: asyncio.Task[None] | None = None
+
+    def __repr__(self) -> str:
+        return f"Worker({', '.join(self._workflows)})"
+
+    async def __aenter__(self) -> Self:
+        if self._serving is not None:
+            raise RuntimeError("a worker can be used only once")
+        try:
+            await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))  # A mistake shows here.
+        except TallystickError as error:
+            if isinstance(error, Refused) or error.reason is Reason.BEHIND or self._calls.closed:
+                raise
+        with outside_runs():
+            self._serving = asyncio.create_task(self._serve())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.stop()
+
+    @property
+    def holder(self) -> str:
+        """The name of this worker, as `RunInfo.worker` and the leases of its agents show it."""
+        return self._work.holder
+
+    async def wait(self) -> None:
+        """Wait until the worker has stopped.
+
+        Raises:
+            Refused: it has stopped by itself, for example because it lost a right.
+        """
+        if self._serving is not None:
+            await asyncio.wait([self._serving])
+            self._serving.result()
+
+    async def stop(self) -> None:
+        """Claim no more runs, wait for the steps in progress, and hand the runs back. Leaving the block does this."""
+        self._is_stopping = True
+        self._news.set()
+        if self._serving is not None:
+            try:
+                await asyncio.wait([self._serving])
+            finally:
+                self._serving.cancel()  # If the caller is cancelled, the leases run out.
+
+    async def _serve(self) -> None:
+        holders, writer = self._calls.holders, OutputWriter(self._store)
+        if holders is not None:
+            holders.add(self.holder)
+        helpers = [asyncio.create_task(each) for each in (self._watch(), writer.run())]
+        helpers[0].add_done_callback(lambda _: self._news.set())
+        if holders is not None:
+            helpers.append(asyncio.create_task(self._release_dead()))
+        try:
+            try:
+                await self._claim_until_stopped(writer, helpers[0])
+            except TallystickError as error:
+                logger.error("%r stops: %s", self, error)
+                await self._hand_back()
+                raise
+            await self._hand_back()
+        finally:
+            tasks = [*helpers, *self._executions]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            if holders is not None:
+                holders.remove(self.holder)
+
+    async def _watch(self) -> None:
+        request = workflow_pb2.WatchWorkRequest(work=self._work, wants_holders=self._calls.holders is not None)
+        was_paused = False
+        async with aclosing(
+            self._store.follow(lambda stub: stub.WatchWork, request, workflow_pb2.WatchWorkResponse)
+        ) as news:
+            async for new in news:
+                if new.is_paused and not was_paused:
+                    logger.warning("the store was restored, and starts no run until `tallystick run resume`")
+                was_paused, self._has_work = new.is_paused, new.has_work
+                self._cancelled = frozenset(new.cancelled)
+                self._other_holders = [each for each in new.holders if each != self.holder]
+                self._news.set()
+                for execution in self._executions.values():
+                    if execution.number in self._cancelled:
+                        execution.cancel()
+
+    async def _claim_until_stopped(self, writer: OutputWriter, watching: asyncio.Task[None]) -> None:
+        failures = 0
+        while not self._is_stopping:
+            self._news.clear()
+            if watching.done():
+                watching.result()
+            free = self._concurrency - sum(each.needs_worker for each in self._executions.values())
+            if self._has_work and free > 0:
+                try:
+                    await self._claim(min(free, CLAIMED_AT_ONCE), writer)
+                    failures = 0
+                except TallystickError as error:
+                    if isinstance(error, Refused) or self._calls.closed:
+                        raise
+                    self._has_work, failures = True, failures + 1
+                    await asyncio.sleep(wait_s(failures, self._calls.runtime.rng))
+                continue
+            for execution in self._executions.values() if self._has_work else ():
+                execution.press()
+            await self._news.wait()
+
+    async def _claim(self, limit: int, writer: OutputWriter) -> None:
+        self._has_work, sent_s = False, self._calls.runtime.clock()
+        claimed = (await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(limit))).runs
+        self._has_work |= len(claimed) == limit
+        for run in claimed:
+            self._begin(run, sent_s, writer)
+
+    def _claim_request(self, limit: int) -> workflow_pb2.ClaimRunsRequest:
+        return workflow_pb2.ClaimRunsRequest(
+            work=self._work,
+            max_recoveries=[each.max_recoveries for each in self._workflows.values()],
+            claim=self._calls.runtime.new_key(),
+            ttl_ms=round(self._ttl_s * 1000),
+            limit=limit,
+            actor=self._store.actor,
+        )
+
+    def _begin(self, run: workflow_pb2.RunInfo, sent_s: float, writer: OutputWriter) -> None:
+        calls, store, ref = self._calls, self._store, self._store.ref(run.agent)
+        agent = WorkflowAgent(
+            calls, namespace=store.namespace, name=run.agent, actor=store.actor, consistency=Consistency.LINEARIZABLE
+        )
+        fence = agent._fence  # noqa: SLF001 - no part of the public class
+        lease = ClaimedLease(calls, ref, fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
+        execution = Execution(run, self._workflows[run.workflow], agent, lease, writer, self._blocking, self._news.set)
+        if run.number in self._cancelled:  # That news was faster than the claim's answer.
+            execution.cancel()
+        task = asyncio.create_task(
+            self._execute(execution, lease, PauseGrants(PauseLeases(calls, ref, store.actor), fence))
+        )
+        self._executions[task] = execution
+        task.add_done_callback(self._on_executed)
+
+    async def _execute(self, execution: Execution, lease: ClaimedLease, pauses: PauseGrants) -> None:
+        try:
+            async with pauses.granting(execution.gate):
+                await execution.execute()
+        except TallystickError as error:
+            logger.warning("run %s of agent %s is left to be recovered: %s", execution.id, execution.agent[1], error)
+        finally:
+            lease.lose()
+        await lease.give_back()
+
+    def _on_executed(self, task: asyncio.Task[None]) -> None:
+        execution = self._executions.pop(task)
+        self._news.set()
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("the execution of run %s ended with an error", execution.id, exc_info=error)
+
+    async def _hand_back(self) -> None:
+        for execution in self._executions.values():
+            execution.hand_back()
+        if self._executions and not self._calls.closed:
+            await asyncio.wait(self._executions, timeout=None if math.isinf(self._grace_s) else self._grace_s)
+        for execution in self._executions.values():
+            execution.abandon()
+        if self._executions:
+            await asyncio.wait(self._executions)
+
+    async def _release_dead(self) -> None:
+        """In a folder, release the leases of workers that were killed, so that their runs continue at once."""
+        holders = self._calls.holders
+        while holders is not None:
+            await asyncio.sleep(_LOOK_FOR_DEAD_S)
+            if dead := {each for each in self._other_holders if holders.is_dead(each)}:
+                with suppress(TallystickError):  # The next look tries again.
+                    await self._release_runs_of(dead)
+
+    async def _release_runs_of(self, dead: set[str]) -> None:
+        store = self._store
+        async with aclosing(store.pages("", "", "", RunStatus.RUNNING)) as pages:
+            for run in [run async for page in pages for run in page.runs if run.holder in dead]:
+                request = lease_pb2.ReleaseLeaseRequest(agent=store.ref(run.agent), epoch=run.epoch, actor=store.actor)
+                with suppress(Refused):  # Another worker was faster.
+                    await self._calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=None)
+
+
+async def run_here(
+    store: WorkflowStore,
+    workflow: Workflow[Any],
+    request: workflow_pb2.StartRunRequest,
+    arguments: JSON,
+    ttl_s: float,
+    blocking: Blocking | None,
+) -> object:
+    """Start or continue a run, and execute it in this process until it has ended. See `Agent.run`."""
+    agent = request.agent.agent
+    worker = Worker(store, [workflow], concurrency=1, prefix="", ttl_s=ttl_s, grace_s=0, blocking=blocking, agent=agent)
+
+    async def run(key: str) -> JSON:
+        request.id = (key or store.calls.runtime.new_key())[-20:]
+        started = await store.start(request, arguments)
+        if started.behind:
+            logger.warning("agent %s first has to end its run %s", agent, started.behind)
+        async with worker:
+            tasks = [
+                asyncio.create_task(each)
+                for each in (RunHandle[JSON](store, agent, started.id).result(), worker.wait())
+            ]
+            try:
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                return min(done, key=tasks.index).result()
+            finally:
+                for task in tasks:
+                    task.cancel()
+
+    return workflow.types.convert("return", await recorded("agent.run", [agent, workflow.name, arguments], run))
+
+
+def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s: float, *, is_blocking: bool) -> None:
+    names: dict[str, object] = {}
+    for each in workflows:
+        if not isinstance(each, Workflow):
+            raise Invalid("a worker runs workflows: decorate the function with @tallystick.workflow")
+        if names.setdefault(each.name, each) is not each:
+            raise Invalid(f"two workflows have the name {each.name!r}: give one another, with workflow(name=...)")
+        if each.is_async == is_blocking:
+            kind, client = ("an `async def`", "connect") if each.is_async else ("a plain function", "sync.connect")
+            raise Invalid(f"workflow {each.name} is {kind}, so it needs a client from tallystick.{client}")
+    if not names:
+        raise Invalid("a worker needs at least one workflow", metadata={"field": "workflows"})
+    if not (isinstance(concurrency, int) and concurrency > 0 and 0 < ttl_s < math.inf and grace_s >= 0):
+        raise Invalid("concurrency and ttl_s must be greater than 0, and grace_s at least 0")

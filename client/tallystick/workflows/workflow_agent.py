@@ -1,0 +1,121 @@
+"""The `Agent` that a workflow gets. Outside steps, a later execution finds what its reads and writes returned."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, cast
+
+from tallystick._model.json import JSON, encode
+from tallystick._model.log import Snapshot
+from tallystick._util.signatures import annotation
+from tallystick.agents.agent import Agent
+from tallystick.errors import Invalid
+from tallystick.runs.json_conversion import from_json, to_json
+from tallystick.runs.scope import CURRENT, Scope
+from tallystick.workflows.execution import Execution
+
+_WRITES: Final = ("append", "append_many", "record", "update", "save", "checkpoint")
+"""These are recorded. Each takes an idempotency key."""
+
+_ONLY_IN_STEPS: Final = (
+    "branches", "checkpoints", "compact", "copy_to", "delete", "delete_branch", "delete_checkpoint",
+    "delete_checkpoints", "drift", "edit", "erase", "fork", "get_checkpoint", "log", "migrate", "outbox",
+    "state_digest", "stream", "timeline", "turn",
+)  # fmt: skip
+"""These are not recorded, and could do or return something else in a later execution."""
+
+
+class WorkflowAgent(Agent):
+    """The agent of a run of a workflow."""
+
+    async def read(self, **options: Any) -> Snapshot:
+        if (found := self._outside_steps()) is None:
+            return await super().read(**options)
+        execution, scope = found
+        snapshot: Snapshot | None = None
+
+        async def first_read(_key: str) -> JSON:
+            nonlocal snapshot
+            snapshot = await Agent.read(self, **options)
+            return snapshot.seq
+
+        if options.get("paths") is not None and not isinstance(options["paths"], str):
+            options["paths"] = list(options["paths"])
+        points = {name: options.get(name) for name in ("checkpoint", "seq", "time", "at_turn")}
+        identity = repr([*points.values(), options.get("path") or "", options.get("paths")])
+        seq = cast("int", await execution.record(scope, "agent.read", identity, first_read))
+        execution.has_read(seq)
+        if snapshot is None:  # Only the seq is stored.
+            with execution.calling(scope), execution.reaching_store():
+                snapshot = await super().read(**{**options, **dict.fromkeys(points), "at_turn": False, "seq": seq})
+            if not any(
+                options.get(name) is not None and options[name] not in ("", False)
+                for name in (*points, "path", "paths", "last")
+            ):
+                self._seen_state = encode(snapshot.state)
+        return snapshot
+
+    async def step(self, *args: Any, **options: Any) -> JSON:
+        if (found := self._outside_steps()) is None:
+            return await super().step(*args, **options)
+        with found[0].calling(found[1]), found[0].reaching_store():
+            return await super().step(*args, **options)
+
+    def _outside_steps(self) -> tuple[Execution, Scope] | None:
+        """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""
+        scope = CURRENT.get()
+        if scope is None or scope.inside or not isinstance(scope.run, Execution):
+            return None
+        return (scope.run, scope) if scope.run.agent == (self.namespace, self.name, self.branch) else None
+
+
+def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
+    @functools.wraps(write)
+    async def recorded(agent: WorkflowAgent, /, *args: object, **options: Any) -> object:
+        if (found := agent._outside_steps()) is None:  # noqa: SLF001 - it becomes a method of that class
+            return await write(agent, *args, **options)
+        if options.get("expected_seq") is not None:
+            raise Invalid(
+                "a workflow cannot use expected_seq outside a step, since its own calls are entries of the log too. "
+                "Its lease already keeps other writers out",
+                metadata={"field": "expected_seq"},
+            )
+        args = tuple([list(each) if inspect.isgenerator(each) or isinstance(each, map) else each for each in args])
+
+        async def once(key: str) -> JSON:
+            return to_json(
+                await write(agent, *args, **{**options, "idempotency_key": options.get("idempotency_key") or key})
+            )
+
+        identity = to_json([args, {name: value for name, value in options.items() if name != "timeout_s"}])
+        return from_json(
+            _result_type(write), await found[0].record(found[1], f"agent.{write.__name__}", identity, once)
+        )
+
+    return recorded
+
+
+@functools.cache
+def _result_type(method: Callable[..., object]) -> object:
+    return annotation(method, "return")
+
+
+def _only_in_steps(method: Callable[..., object]) -> Callable[..., object]:
+    @functools.wraps(method)
+    def checked(agent: WorkflowAgent, /, *args: object, **options: object) -> object:
+        if agent._outside_steps() is not None:  # noqa: SLF001 - as above
+            raise Invalid(
+                f"a workflow can call agent.{method.__name__} only inside a step, since a later execution would call "
+                "it again. Make a nested function that calls it a step"
+            )
+        return method(agent, *args, **options)
+
+    return checked
+
+
+for _name in _WRITES:
+    setattr(WorkflowAgent, _name, _recorded(getattr(Agent, _name)))
+for _name in _ONLY_IN_STEPS:
+    setattr(WorkflowAgent, _name, _only_in_steps(getattr(Agent, _name)))

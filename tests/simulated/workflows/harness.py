@@ -1,0 +1,73 @@
+"""What the tests of workflows share. A workflow can't capture variables, so its steps write to a global."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from contextlib import asynccontextmanager
+
+import tallystick
+from tallystick.testing import SimCluster, eventually
+
+happened: list[object] = []
+
+
+@tallystick.step
+async def note(what):
+    happened.append(what)
+    return what
+
+
+def simulated(nodes=1, seed=1, **settings):
+    """Make a test of an `async def` that takes `cluster` and `client`, and fixtures after them."""
+
+    def decorate(scenario):
+        @functools.wraps(scenario)
+        def test(**fixtures):
+            async def with_client(cluster):
+                async with cluster.connect() as client:
+                    await scenario(cluster, client, **fixtures)
+
+            with SimCluster(nodes=nodes, seed=seed, **settings) as cluster:
+                cluster.run(with_client)
+
+        signature = inspect.signature(scenario)
+        test.__signature__ = signature.replace(parameters=list(signature.parameters.values())[2:])
+        del test.__wrapped__
+        return test
+
+    return decorate
+
+
+@asynccontextmanager
+async def killed_afterwards(cluster, *workflows, **options):
+    """Run a worker whose process dies at the end of the block: it sends nothing more, and releases nothing."""
+    client = cluster.connect()
+    worker = await client.worker(*workflows, **{"ttl_s": 1, **options}).__aenter__()
+    try:
+        yield worker
+    finally:
+        client._calls.closed = True
+        worker._serving.cancel()
+        await asyncio.wait([worker._serving])
+        client._calls.closed = False
+        await client.close()
+
+
+async def has_status(run, status):
+    async def look():
+        return await run.status() == status
+
+    await eventually(look, within_s=60, what=f"the run is {status}")
+
+
+async def has_happened(what, times=1):
+    async def look():
+        return happened.count(what) >= times
+
+    await eventually(look, within_s=60, what=f"{what!r} has happened")
+
+
+async def output_of(run, **options):
+    return [(event.kind, event.value) async for event in run.output(**options)]

@@ -1,0 +1,120 @@
+"""A reader of a run's output sees each event once, and never the text of an attempt that was repeated."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tallystick import Compacted, Invalid, QuotaExceeded
+from tallystick.workflows import output
+from tallystick_node.core import limits
+from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, output_of, simulated
+
+
+@tallystick.step(backoff=0.1)
+async def speak(words, trouble=""):
+    happened.append("speaking")
+    tallystick.usage(calls=1)
+    for word in words:
+        await tallystick.emit(word)
+        await asyncio.sleep(0.1)
+    if trouble and happened.count("speaking") == 1:
+        happened.append(trouble)
+        await (asyncio.Event().wait() if trouble == "hang" else asyncio.sleep(0))
+        raise ConnectionError
+
+
+@tallystick.workflow
+async def speech(agent, trouble=""):
+    await tallystick.emit("begin")
+    await speak(["a", "b"], trouble)
+    await agent.sleep(10)
+    await tallystick.emit("begin")
+
+
+WHOLE = [("value", "begin"), ("value", "a"), ("value", "b"), ("value", "begin"), ("end", "done")]
+
+
+@simulated(nodes=3)
+async def test_a_reader_gets_each_event_once_and_continues_where_it_left(cluster, client):
+    async with client.worker(speech):
+        run = await client.agent("a").start(speech)
+        seen, after = [], None
+        while ("end", "done") not in seen:
+            events = run.output(after=after)
+            event = await anext(events)
+            await events.aclose()
+            seen.append((event.kind, event.value))
+            after = str(event.seq)
+    assert seen == await output_of(run) == WHOLE
+    assert await client.agent("a").get_state() == {}
+    with pytest.raises(Invalid, match="seq of an event"):
+        await output_of(run, after="x")
+
+
+@pytest.mark.parametrize("trouble", ["raise", "hang"])
+@simulated(nodes=3)
+async def test_a_repeated_attempt_resets_its_text(cluster, client, trouble):
+    run = await client.agent("a").start(speech, trouble)
+    live = asyncio.create_task(output_of(run))
+    if trouble == "hang":
+        async with killed_afterwards(cluster, speech):
+            await has_happened("hang")
+    async with client.worker(speech):
+        assert await live == [*WHOLE[:3], ("reset", None), *WHOLE[1:]]
+    assert await output_of(run) == [WHOLE[0], ("reset", None), *WHOLE[1:]]
+    assert [event.attempt async for event in run.output()] == [0, 2, 2, 2, 0, 0]
+    assert (await run.info()).usage == {"calls": 2}
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_a_reader_moves_to_another_node(cluster, client):
+    async with client.worker(speech):
+        run = await client.agent("a").start(speech)
+        live = asyncio.create_task(output_of(run))
+        for node_id in cluster.node_ids:
+            await asyncio.sleep(2)
+            cluster.kill(node_id)
+            await cluster.start(node_id)
+        assert await live == WHOLE
+
+
+@simulated(run_output_kept_s=600)
+async def test_the_stream_ends_with_a_cancel_and_is_removed_later(cluster, client):
+    async with client.worker(speech):
+        run = await client.agent("a").start(speech, "hang")
+        await has_happened("hang")
+        await run.cancel()
+        assert await output_of(run) == [*WHOLE[:3], ("end", "cancelled")]
+    await asyncio.sleep(700)
+    with pytest.raises(Compacted, match="has been removed"):
+        await output_of(run)
+
+
+@tallystick.workflow
+async def flood(agent, size, times):
+    for _ in range(times):
+        await tallystick.emit("x" * size)
+
+
+@simulated()
+async def test_output_has_limits_that_the_code_sees(cluster, client, monkeypatch):
+    assert (output.RUN_OUTPUT_BYTES, output.BATCHES) == (limits.RUN_OUTPUT_BYTES, limits.OUTPUT_BATCHES)
+    agent = client.agent("a")
+    with pytest.raises(Invalid, match="the limit is"):
+        await agent.run(flood, 300_000, 1)
+    await agent.run(flood, 200_000, 12)
+    assert len(await output_of(agent.get_run((await anext(client.runs())).id))) == 13
+    monkeypatch.setattr(output, "RUN_OUTPUT_BYTES", 1000)
+    with pytest.raises(QuotaExceeded):
+        await agent.run(flood, 1, 10)
+
+
+async def test_outside_a_workflow_nothing_happens():
+    await tallystick.emit("nobody reads this")
+    tallystick.usage(tokens=1)
+    with pytest.raises(Invalid, match="finite number"):
+        tallystick.usage(tokens="many")

@@ -1,0 +1,81 @@
+"""Schedules start one run for each time, however often they are set, and catch up with one run."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime
+
+import pytest
+
+import tallystick
+from tallystick import Invalid
+from tallystick_node.services.workflows import next_time_unix_ms
+from tests.simulated.workflows.harness import happened, simulated
+
+
+@tallystick.workflow
+async def tick(agent, name, lasts_s=0):
+    now = await agent.now()
+    await agent.sleep(lasts_s)
+    happened.append((name, now.minute, now.second))
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_each_time_starts_one_run_on_any_number_of_workers(cluster, client):
+    agent = client.agent("a")
+    for name in ("old", "new"):
+        first = await agent.schedule("hourly", tick, name, cron="15 * * * *")
+    async with client.worker(tick), cluster.connect() as other, other.worker(tick):
+        await asyncio.sleep(2 * 3600)
+        (listed,) = [each async for each in client.schedules()]
+        await agent.unschedule("hourly")
+        await asyncio.sleep(3600)
+    assert happened == [("new", 15, 0)] * 2
+    assert (listed.due - first.due).total_seconds() == 2 * 3600
+    assert (await agent.get_run(listed.last_run).info()).schedule == "hourly"
+
+
+@simulated()
+async def test_missed_times_fire_once_also_if_the_schedule_is_set_again(cluster, client):
+    agent = client.agent("a")
+    await agent.schedule("daily", tick, "x", cron="@daily")
+    await asyncio.sleep(5 * 86400)
+    cluster.kill("a")
+    await cluster.start("a")
+    await agent.schedule("daily", tick, "x", cron="@daily")
+    async with client.worker(tick):
+        await asyncio.sleep(5)
+    assert len(happened) == 1
+
+
+@pytest.mark.slow
+@simulated()
+async def test_no_run_is_added_while_the_last_one_lasts(cluster, client):
+    await client.agent("a").schedule("hourly", tick, "x", lasts_s=86400, cron="@hourly")
+    async with client.worker(tick):
+        await asyncio.sleep(4 * 3600)
+    assert [run.status async for run in client.runs()] == ["waiting"]
+
+
+@pytest.mark.parametrize(
+    ("cron", "after", "wanted"),
+    [
+        ("0 7 * * mon-fri", "2027-01-01T07:00:00+01:00", "2027-01-04T07:00:00+01:00"),
+        ("30 2 * * *", "2027-03-28T01:00:00+01:00", "2027-03-28T03:00:00+02:00"),  # that time doesn't exist
+        ("30 2 * * *", "2027-10-31T02:30:00+02:00", "2027-11-01T02:30:00+01:00"),  # that time comes twice
+        ("30 2 * * *", "2027-10-31T02:10:00+01:00", "2027-11-01T02:30:00+01:00"),
+        ("*/10 * * * * *", "2027-01-01T00:00:05+01:00", "2027-01-01T00:00:10+01:00"),
+    ],
+)
+def test_times_follow_the_time_zone(cron, after, wanted):
+    after_ms, wanted_ms = (round(datetime.fromisoformat(each).timestamp() * 1000) for each in (after, wanted))
+    assert next_time_unix_ms(cron, "Europe/Berlin", after_ms) == wanted_ms
+
+
+@pytest.mark.parametrize(
+    ("cron", "timezone"), [("daily", ""), ("0 0 30 2 *", ""), ("", ""), ("@daily", "Berlin"), ("@daily", "../etc")]
+)
+def test_a_mistake_is_named(cron, timezone):
+    with pytest.raises(Invalid, match="is not a"):
+        next_time_unix_ms(cron, timezone, 0)
