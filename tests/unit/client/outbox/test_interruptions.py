@@ -49,8 +49,8 @@ class Log(LogClient):
 
     def __init__(self) -> None:
         self.agent = cast("Agent", SimpleNamespace(namespace="demo", name="a", branch="main"))
-        self.outside = SystemEnvironment()
-        self.outside.rng = Random(1)
+        self.runtime = SystemEnvironment()
+        self.runtime.rng = Random(1)
         self.seq, self.state = 0, cast("JSON", {})
         self.seqs: dict[str, int] = {}
         self.refuses: dict[str, TallystickError] = {}
