@@ -74,6 +74,9 @@ MEANINGS: Final = {
     "peer_unreachable": "No connection to `peer_id` (`why`); logged once, not at each attempt",
     "question_set_aside": "A `request` for the context `guid` crashed the document worker and is refused for a minute",
     "retention_stopped": "A retention run ended early (`why`): for example, the leader changed",
+    "runs_not_removed": "Ended runs could not be removed (`why`); retried after 30 s",
+    "schedule_unreadable": "This node cannot compute the next time of a schedule (`why`), for example because it lacks "
+    "the time zone. The schedule fires again in an hour",
     "snapshot_dropped": "A downloaded copy of the state is damaged or outdated (`why`); it was discarded",
     "snapshot_failed": "Could not download a copy of the state from `peer_id` (`why`); retried, also with other nodes",
     "snapshot_fetching": "This node is too far behind for the journals, and downloads a copy of the state",

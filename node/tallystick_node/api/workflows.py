@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner
@@ -20,7 +21,7 @@ from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedul
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
-from tallystick_node.services.workflows import WorkflowChanges, next_time_unix_ms
+from tallystick_node.services.workflows import PROGRESS_S, WorkflowChanges, next_time_unix_ms
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.workflows import RunFilter
@@ -37,7 +38,7 @@ _AWAITED_SHOWN: Final = 100
 _HOLDERS: Final = 1000
 _FIRED_AT_ONCE: Final = 100
 _REPEAT_WORK_S: Final = 0.05
-"""The first pause before a worker gets another message about work that it has not claimed. Another node's clock may be behind."""
+"""The first pause before a worker hears again of work that it has not claimed. Another node's clock may be behind."""
 _BETWEEN_NEWS_S: Final = 0.002
 _BROKEN_SCHEDULE_MS: Final = 3_600_000
 
@@ -73,6 +74,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             parent=parent,
             continues=request.continues,
             actor=calls.actor(context, request.actor),
+            inherits_cancel=request.inherits_cancel,
         )
         return await self._submit(command, context)
 
@@ -185,9 +187,11 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     async def WatchWork(self, request: pb.WatchWorkRequest, context: Context) -> AsyncIterator[pb.WatchWorkResponse]:
         work, holder = _work(request.work), request.work.holder
         await self._log.wait_version(Since.WORKFLOWS, "a workflow", calls.timeout_s(context))
-        sent, is_quiet, repeat_s, repeat_unix_ms = None, False, _REPEAT_WORK_S, 0
+        sent, repeat_s, repeat_unix_ms = None, _REPEAT_WORK_S, 0
+        clock, sent_s = asyncio.get_running_loop().time, 0.0
         while True:
-            now, first = self._log.unix_ms(), self._read(lambda: self._first_due(work))
+            now = self._log.unix_ms()
+            first = None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, now))
             has_work = first is not None and first[0] <= now
             news = pb.WatchWorkResponse(
                 has_work=has_work,
@@ -198,14 +202,15 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 is_paused=self._rows.is_paused,
             )
             state = (news.SerializeToString(), first if has_work else None)
-            if state != sent or is_quiet or (has_work and now >= repeat_unix_ms):
+            if state != sent or clock() - sent_s >= PROGRESS_S / 2 or (has_work and now >= repeat_unix_ms):
                 repeat_s = _REPEAT_WORK_S if state != sent else min(2 * repeat_s, 3600)
-                sent, is_quiet, repeat_unix_ms = state, False, now + round(repeat_s * 1000)
+                sent, repeat_unix_ms = state, now + round(repeat_s * 1000)
                 news.header.CopyFrom(self._headers.make())
                 yield news
+                sent_s = clock()
             else:
                 due_in_s = None if first is None else ((repeat_unix_ms if has_work else first[0]) - now + 1) / 1000
-                is_quiet = await self._changes.wait((work.namespace, work.agent), due_in_s)
+                await self._changes.wait((work.namespace, work.agent), due_in_s)
                 if has_work:  # The worker knows of work, so many changes can share one look.
                     await asyncio.sleep(_BETWEEN_NEWS_S)
 
@@ -236,7 +241,10 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         command = claim()
         # All idle workers learn of a run, and those that come too late need no entry in the log.
         found = self._read(
-            lambda: self._rows.ready(work, command.time_unix_ms, 1) or self._rows.claimed(holder, request.claim)
+            lambda: (
+                self._rows.ready(work, command.time_unix_ms, 1)
+                or self._rows.claimed(work.namespace, holder, request.claim)
+            )
         )
         claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()
         return pb.ClaimRunsResponse(header=self._headers.make(), runs=self._claimed_infos(claimed))
@@ -342,14 +350,6 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             for each in due
         ]
         await self._log.submit_all(commands, timeout_s, schedules.ScheduleResult)
-
-    def _first_due(self, work: Work) -> tuple[int, int] | None:
-        """Return the time and the number of the run or schedule that a worker can claim first."""
-        if self._rows.is_paused:
-            return None
-        found = [(run.ready_unix_ms, run.number) for run in self._rows.ready(work, MAX_INTEGER, 1)]
-        found += [(each.due_unix_ms, each.number) for each in self._rows.due_schedules(work, MAX_INTEGER, 1)]
-        return min(found, default=None)
 
     def _read(self, look: Callable[[], T]) -> T:
         return self._log.read_or_stop(look)

@@ -292,6 +292,9 @@ OUTPUT_EVENT_OVERHEAD_BYTES: Final = 128
 OUTPUT_BATCHES: Final = 200
 """Runs whose output is in one request."""
 
+OUTPUT_EVENTS: Final = 10_000
+"""Output events of one run in one request."""
+
 USAGE_NAMES: Final = 32
 """Different figures in the usage of one run. Further ones are left out of its sums."""
 
@@ -302,4 +305,4 @@ CIRCLE_RUNS: Final = 10_000
 """Runs that are followed to find out whether a run would wait for itself."""
 
 RUNS_REMOVED_AT_ONCE: Final = 100
-"""Ended runs, outputs and taken messages that one command removes."""
+"""Ended runs, outputs and taken messages that one command removes. It removes fewer runs if their output is large."""

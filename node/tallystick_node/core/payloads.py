@@ -481,10 +481,11 @@ def remove_references_before(
     _released(tables, target.namespace, gone, time_unix_ms)
 
 
-def remove_references_at(tables: Tables, log: LogRecord, seq: int, used: Collection[bytes], time_unix_ms: int) -> None:
-    """Remove the references of one seq of a log, except those to the payloads `used`."""
+def remove_references_at(tables: Tables, log: LogRecord, seq: int, used: Collection[bytes], time_unix_ms: int) -> bool:
+    """Remove the references of one seq of a log, except those to the payloads `used`. Return whether there were any."""
     gone = tables.payloads.remove_references_at(log.number, seq, used)
     _released(tables, log.target.namespace, gone, time_unix_ms)
+    return bool(gone)
 
 
 def payload_not_found(namespace: str, wanted: bytes, where: Mapping[str, str]) -> NotFound:

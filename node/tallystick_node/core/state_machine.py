@@ -330,6 +330,10 @@ class Tables(Protocol):
     @property
     def workflows(self) -> WorkflowTables: ...
 
+    def save_record(self, log: LogRecord) -> None:
+        """Change the record of a log that has no new mutation."""
+        ...
+
     def add_event(self, event: PlainEvent) -> None:
         """Add an event that belongs to no log, at the next position."""
         ...

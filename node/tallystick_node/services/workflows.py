@@ -125,6 +125,8 @@ class RunRemovalTask:
         now = self._log.removal_unix_ms()
         if now is None or self._log.leading_term is None:
             return _REMOVE_AGAIN_S
+        if self._log.read_or_stop(self._next_unix_ms) >= now:  # The time for removals can lag behind.
+            return 1.0
         command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms))
         try:
             await self._log.submit(command, _REMOVE_TIMEOUT_S, RunsResult)

@@ -369,6 +369,9 @@ class MemoryTables:
         self.logs[log.target] = log
         self.documents[log.number] = document
 
+    def save_record(self, log: LogRecord) -> None:
+        self.logs[log.target] = log
+
     def add_mutations(self, log_number: int, events: Sequence[MutationEvent]) -> None:
         for event in events:
             self.add_of_log(log_number, event)

@@ -41,6 +41,7 @@ DIGESTS = {
     "RetentionEvent": "b0a7a1789b3aaf1661fbb401ae61b7cb2db1b380754278e01dafc775fdc69234",
     "AccessEvent": "a73e159f0fe130b7f9dd0c2826bf9908e90b6121550b79a02f9ec001d7013db1",
     "SchemaEvent": "1b5648ea86b58668b107a7bd39ac4d09e8d46335bce6ff0ab08bcfb4f0d37e98",
+    "WorkflowEvent": "648a30705207049f09c54c1d408bb5411549ad2450a1fe5bcb60fe518b901712",
 }
 """The digest after one event of each kind, as `make` makes it: it never changes, or nodes of two versions differ."""
 

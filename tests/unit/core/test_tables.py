@@ -29,8 +29,11 @@ VERSIONS = {
     "CopyAgent": (3, 3),
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
+    **dict.fromkeys(["StartRun", "ClaimRuns", "SuspendRun", "EndRun", "CancelRun", "RetryRun", "ResumeRuns"], (7, 7)),
+    **dict.fromkeys(["RemoveEndedRuns", "AddOutput", "SendMessage", "TakeMessage"], (7, 7)),
+    **dict.fromkeys(["SetSchedule", "DeleteSchedule", "FireSchedule"], (7, 7)),
 }
-"""The released versions that read a command without its optional fields, and with all of them. Others need 1."""
+"""The versions that read a command without its optional fields, and with all of them. Others need 1."""
 
 
 def test_each_message_of_the_log_has_a_row():

@@ -47,6 +47,8 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import ContextCursor, DeleteTeamCheckpoint, TakeTeamCheckpoint
 from tallystick_node.core.transactions import Part, Transact
 from tallystick_node.core.types import LogRecord, RememberedKey, Target
+from tallystick_node.core.workflows import inbox, output, runs, schedules
+from tallystick_node.core.workflows.records import OutputEvent, OutputKind, RunStatus
 from tallystick_node.encoding.commands import (
     batch_commands,
     decode_commands,
@@ -71,6 +73,7 @@ from tests.unit.encoding.test_commands import GUID, KEY, mutation, operation
 RECORDED = Path(__file__).parents[2] / "recorded" / "core" / "bytes"
 
 LOG = Target("n", "a", "b")
+AGENT = Target("n", "a")
 HASH = b"h" * 32
 READ = common_pb2.Observed(logs=[{"agent": "other", "seq": 4}])
 MUTATIONS = admit_mutations([mutation(operation()), state_pb2.Mutation(kind="seen", payload=b"{}", observed=READ)])
@@ -79,6 +82,7 @@ CHECKPOINT = Checkpoint(7, LOG, "c1", 2, METADATA, b"[1]", KEY, 3, 4, "me", (HAS
 PARTS = (Part(LOG, MUTATIONS, 2, 3, HASH), Part(Target("n", "a"), MUTATIONS, 4, 5, HASH))
 TRANSACTION = Transact(7, PARTS, KEY, "me", 6, b"s" * 16, 2)
 COMPLETED = completed_mutation("s", 2, b"1", "why", READ, operations=[operation()], schema_version=8)
+TAKEN = completed_mutation("s", 1, b"[1]", "")
 
 SAMPLES = [
     Append(7, LOG, MUTATIONS, KEY, 2, 3, "me", 4, HASH, CHECKPOINT),
@@ -119,6 +123,20 @@ SAMPLES = [
     CompactLog(7, LOG, 2, HASH, "me", True, True, "archive"),
     PinCheckpoint(7, LOG, "c1", True, "me"),
     RegisterSchema(7, "n", Subject(SubjectKind.STATE, "team/"), 2, b"{}", Compatibility.NONE, "me"),
+    runs.StartRun(7, AGENT, "r", "w", b"[1]", 2, 3, runs.IfBusy.INTERRUPT, 4, True, "me", True),
+    runs.ClaimRuns(7, "n", ("w", "v"), (2, 3), "team/", "a", "holder", "claim", 1000, 4, "me"),
+    runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me"),
+    runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me"),
+    runs.CancelRun(7, AGENT, "r", True, "me"),
+    runs.RetryRun(7, AGENT, "r", 2),
+    runs.ResumeRuns(7),
+    runs.RemoveEndedRuns(7, 2, 3),
+    output.AddOutput(7, AGENT, 2, 3, 4, (OutputEvent(OutputKind.USAGE, "s", 5, b'{"tokens":6}'),)),
+    inbox.SendMessage(7, AGENT, "key", b"[1]", "me"),
+    inbox.TakeMessage(7, AGENT, 2, 3, "s", step_begun_mutation("s", 1, b"", ""), TAKEN, "me"),
+    schedules.SetSchedule(7, AGENT, "daily", "w", b"[1]", "0 9 * * *", "Europe/Berlin", 2, "me"),
+    schedules.DeleteSchedule(7, AGENT, "daily"),
+    schedules.FireSchedule(7, AGENT, "daily", 2, 3),
 ]
 """One command of each kind, with every field set."""
 

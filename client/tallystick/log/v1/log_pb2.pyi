@@ -2017,6 +2017,7 @@ class StartRun(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2026,6 +2027,7 @@ class StartRun(_message.Message):
     parent: _builtins.int
     continues: _builtins.bool
     actor: _builtins.str
+    inherits_cancel: _builtins.bool
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2041,10 +2043,11 @@ class StartRun(_message.Message):
         parent: _builtins.int = ...,
         continues: _builtins.bool = ...,
         actor: _builtins.str = ...,
+        inherits_cancel: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "id", b"id", "if_busy", b"if_busy", "parent", b"parent", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

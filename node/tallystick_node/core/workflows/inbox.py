@@ -29,7 +29,7 @@ class SendMessage:
     def check(self) -> None:
         check_agent(self.target)
         check_label("key", self.key)
-        check_value("message", self.value)
+        check_value("message", self.value, limits.JSON_DEPTH - 1)  # The step that takes it adds a level.
         checks.check_actor(self.actor)
 
 
@@ -53,6 +53,7 @@ class TakeMessage:
 
     def check(self) -> None:
         check_agent(self.target)
+        checks.check_name("step", self.name)
         checks.check_actor(self.actor)
 
 
@@ -106,4 +107,5 @@ def take(tables: Tables, command: TakeMessage) -> Applied:
     ended = steps.end_step(tables, ending)
     message = message._replace(taker=command.name, taken_unix_ms=now)
     rows.save_message(message)
+    runs.note_progress(tables, target)
     return Applied(MessageResult(message), (*begun.events, *ended.events))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import orjson
 
 from tallystick.errors import Invalid
-from tallystick_node.core import limits
+from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Applied, Target
 from tallystick_node.core.workflows.records import (
     OutputEvent,
@@ -41,6 +41,7 @@ class AddOutput:
     def check(self) -> None:
         check_agent(self.target)
         check_numbers(number=self.number, batch=self.batch)
+        checks.check_count("events", len(self.events), limits.OUTPUT_EVENTS)
         for event in self.events:
             check_label("step", event.step)
             if event.kind is OutputKind.USAGE:
@@ -76,13 +77,18 @@ def add(tables: Tables, command: AddOutput) -> Applied:
 
 def _add_usage(rows: WorkflowTables, first: RunRecord, used: list[bytes]) -> None:
     """Add figures to the sums of a run and of the runs above it."""
-    figures = [pair for text in used for pair in orjson.loads(text).items()]
+    names, figures = set(orjson.loads(first.usage)), dict[str, float]()
+    for text in used:
+        for name, amount in orjson.loads(text).items():
+            if name in names or len(names) < limits.USAGE_NAMES:
+                names.add(name)
+                figures[name] = figures.get(name, 0) + amount
     run: RunRecord | None = first
     for _ in range(limits.USAGE_ANCESTORS + 1):
         if run is None or run.namespace != first.namespace:
             return
         sums = orjson.loads(run.usage)
-        for name, amount in figures:
+        for name, amount in figures.items():
             total = sums.get(name, 0) + amount
             if (name in sums or len(sums) < limits.USAGE_NAMES) and math.isfinite(total):
                 sums[name] = total if abs(total) < limits.RUN_NUMBER_MAX else float(total)

@@ -67,6 +67,7 @@ class RunRecord(NamedTuple):
         outputs, output_bytes: the number of its last output event, and the size of them all.
         batch: the number of the last batch of output in this epoch.
         usage: a JSON object with the sums of its usage and that of its children.
+        continued_by: the id in the last start that has continued it, which identifies a retry of that start.
     """
 
     number: int
@@ -105,6 +106,7 @@ class RunRecord(NamedTuple):
     output_bytes: int = 0
     batch: int = 0
     usage: bytes = b"{}"
+    continued_by: str = ""
 
     @property
     def target(self) -> Target:
@@ -262,7 +264,7 @@ class WorkflowTables(Protocol):
         """Return the runs that can be claimed until a time, those that are ready longest first."""
         ...
 
-    def claimed(self, holder: str, claim: str) -> Sequence[RunRecord]:
+    def claimed(self, namespace: str, holder: str, claim: str) -> Sequence[RunRecord]:
         """Return the running runs that a request has claimed."""
         ...
 
@@ -280,6 +282,10 @@ class WorkflowTables(Protocol):
 
     def remove_agent(self, target: Target) -> Sequence[int]:
         """Remove all rows of an agent, and return the numbers of its unended runs."""
+        ...
+
+    def add_release(self, target: Target, time_unix_ms: int) -> None:
+        """Record that a row of an agent has stopped referring to payloads, so that an erasure still finds these."""
         ...
 
     def text(self, number: int, which: Text) -> bytes:
@@ -352,10 +358,10 @@ def check_label(field: str, label: str) -> None:
         )
 
 
-def check_value(field: str, text: bytes) -> None:
+def check_value(field: str, text: bytes, depth_limit: int = limits.JSON_DEPTH) -> None:
     """Raise `Invalid` unless this is JSON text within the limits for arguments, results, messages and output."""
     checks.check_bytes(field, text, limits.RUN_VALUE_BYTES)
-    parse_json(text, field)
+    parse_json(text, field, depth_limit=depth_limit)
     checks.check_count("payloads", len(find_payload_ids(text)), limits.MUTATION_PAYLOADS)
 
 

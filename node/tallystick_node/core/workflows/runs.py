@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -67,6 +67,7 @@ class StartRun:
         at_unix_ms: the run is not due before this time.
         parent: the number of the run that starts it, or 0.
         continues: return the unended run with these arguments instead, or retry the newest one if it has failed.
+        inherits_cancel: the code of the parent has not got a cancel yet, so one that is stored reaches this run too.
     """
 
     time_unix_ms: int
@@ -80,6 +81,7 @@ class StartRun:
     parent: int = 0
     continues: bool = False
     actor: str = ""
+    inherits_cancel: bool = False
 
     def check(self) -> None:
         check_agent(self.target)
@@ -258,11 +260,9 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
                 metadata={"run": command.id},
             )
         return Applied(RunsResult((known,), replayed=True))
-    if command.continues and (like := rows.newest_like(target, fingerprint)) is not None:
-        if like.status is RunStatus.FAILED:
-            return retry(tables, RetryRun(now, target, like.id, like.retries))
-        if not like.status.has_ended:
-            return Applied(RunsResult((like,), replayed=True))
+    if command.continues and (continued := _continue(tables, command, fingerprint)) is not None:
+        return continued
+    inherited = _inherited_cancel(tables, command)
     in_the_way = _due_runs(tables, target, now) if command.if_busy is not IfBusy.QUEUE else []
     if in_the_way and command.if_busy is IfBusy.REJECT:
         raise Conflict(
@@ -295,12 +295,14 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     rows.save_run(run)
     _save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
     _update_queue(tables, target)
+    if inherited:
+        events += _cancel(tables, [run], inherited, now, is_forced=False)
     return _result(tables, run, events)
 
 
 def claim(tables: Tables, command: ClaimRuns) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
-    if known := rows.claimed(command.holder, command.claim):
+    if known := rows.claimed(command.namespace, command.holder, command.claim):
         for run in known:  # The worker counts the time of its leases from this attempt.
             leases.acquire_lease(tables, AcquireLease(now, run.target, run.holder, command.ttl_ms))
         return Applied(RunsResult(tuple(known), replayed=True))
@@ -334,7 +336,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
         )
     late = [run for run in ready if 0 < run.deadline_unix_ms <= now]
     events += _cancel(tables, late, Cancel.TIMEOUT, now, is_forced=False)
-    return Applied(RunsResult(tuple(rows.claimed(command.holder, command.claim))), tuple(events))
+    return Applied(RunsResult(tuple(rows.claimed(command.namespace, command.holder, command.claim))), tuple(events))
 
 
 def suspend(tables: Tables, command: SuspendRun) -> Applied:
@@ -345,8 +347,9 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
         *(Wait(WaitKind.QUESTION, _questions_prefix(target.agent) + each) for each in dict.fromkeys(command.questions)),
         *(Wait(WaitKind.RUN, str(each)) for each in dict.fromkeys(command.runs)),
     ]
+    seen = set[int]()
     for number in command.runs:
-        _check_no_circle(tables, run, number)
+        _check_no_circle(tables, run, number, seen)
     times = [each for each in (command.wake_unix_ms, 0 if run.cancel else run.deadline_unix_ms) if each != NEVER]
     due_unix_ms = min(times, default=NEVER)
     has_new_cancel = run.cancel and not command.knows_cancel
@@ -420,10 +423,10 @@ def resume(tables: Tables, _command: ResumeRuns) -> Applied:
 def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
     rows, now, most = tables.workflows, command.time_unix_ms, limits.RUNS_REMOVED_AT_ONCE
     events: list[Event] = []
-    for run in rows.ended(command.output_before_unix_ms, most, with_output=True):
+    for run in _removable(rows.ended(command.output_before_unix_ms, most, with_output=True)):
         rows.remove_output(run.number)
         rows.save_run(run._replace(output_bytes=0))
-    for run in rows.ended(command.runs_before_unix_ms, most):
+    for run in _removable(rows.ended(command.runs_before_unix_ms, most)):
         events += _withdraw_questions(tables, run, now)
         refer_to_payloads(tables, run.target, run.number, now)
         rows.remove_run(run)
@@ -448,15 +451,21 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
             events += _follow_lease(tables, event, now)
         elif isinstance(event, (MutationEvent, DeletedEvent)) and event.target.agent.startswith(QUESTIONS):
             wake(tables, event.target.namespace, Wait(WaitKind.QUESTION, event.target.agent), now)
-    if events and isinstance(applied.outcome, StepResult) and (end := applied.outcome.end) is not None:
-        for run in rows.unended(end.target, 1) if applied.outcome.record.status.is_completed else ():
-            if run.fruitless and run.status is RunStatus.RUNNING:
-                rows.save_run(run._replace(fruitless=0))
+    step = applied.outcome
+    if events and isinstance(step, StepResult) and step.end is not None and step.record.status.is_completed:
+        note_progress(tables, step.end.target)
     if (hash_ := rows.end_command(tables.position + 1)) is None:
         return applied
     changed = WorkflowEvent(tables.position + 1, hash_, now)
     tables.add_event(changed)
     return Applied(applied.outcome, (*events, changed))
+
+
+def note_progress(tables: Tables, target: Target) -> None:
+    """Count the recoveries of an agent's running run from 0 again, since it has completed a step."""
+    for run in tables.workflows.unended(target, 1):
+        if run.fruitless and run.status is RunStatus.RUNNING:
+            tables.workflows.save_run(run._replace(fruitless=0))
 
 
 def wake(tables: Tables, namespace: str, wait: Wait, now: int) -> None:
@@ -496,8 +505,9 @@ def running_run(tables: Tables, target: Target, number: int, epoch: int) -> RunR
 
 def create_agent(tables: Tables, target: Target, now: int, actor: str) -> list[Event]:
     """Create what the first row of an agent needs. It gets a log, so that it can be listed, deleted and erased."""
+    events = list(ensure_log(tables, target, now, actor))  # First, since it may refuse.
     tables.workflows.create()
-    return list(ensure_log(tables, target, now, actor))
+    return events
 
 
 def check_payloads(tables: Tables, target: Target, text: bytes) -> None:
@@ -507,10 +517,47 @@ def check_payloads(tables: Tables, target: Target, text: bytes) -> None:
 
 def refer_to_payloads(tables: Tables, target: Target, number: int, now: int, *texts: bytes) -> None:
     """Keep exactly the payloads that the texts of a row refer to."""
-    if (log := tables.log(target)) is not None:
-        ids = payloads.find_payload_ids(*texts)
-        payloads.add_references(tables, target.namespace, log.number, _REFERENCES_SEQ + number, ids)
-        payloads.remove_references_at(tables, log, _REFERENCES_SEQ + number, ids, now)
+    log, ids = checks.find_log(tables, target), payloads.find_payload_ids(*texts)
+    payloads.add_references(tables, target.namespace, log.number, _REFERENCES_SEQ + number, ids)
+    if ids and now > log.time_unix_ms:  # An erasure takes what was uploaded after the last write for someone else's.
+        tables.save_record(log._replace(time_unix_ms=now))
+    if payloads.remove_references_at(tables, log, _REFERENCES_SEQ + number, ids, now):
+        tables.workflows.add_release(target, now)
+
+
+def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied | None:
+    """Continue the run with the arguments of a start. Return None if a new run is needed."""
+    rows = tables.workflows
+    like = rows.newest_like(command.target, fingerprint)
+    if like is None:
+        return None
+    if like.continued_by == command.id:  # It may have ended since the first attempt, and must not be executed again.
+        return Applied(RunsResult((like,), replayed=True))
+    if like.status is RunStatus.FAILED:
+        applied = retry(tables, RetryRun(command.time_unix_ms, like.target, like.id, like.retries))
+    elif like.status.has_ended:
+        return None
+    else:
+        applied = Applied(RunsResult((like,), replayed=True))
+    rows.save_run(find_run(tables, like.target, like.id)._replace(continued_by=command.id))
+    return applied
+
+
+def _inherited_cancel(tables: Tables, command: StartRun) -> Cancel:
+    """Return the cancel of the parent if it has missed this child, which was on its way."""
+    parent = tables.workflows.run_numbered(command.parent)
+    if parent is None or not (command.inherits_cancel or parent.status is RunStatus.CANCELLED):
+        return Cancel.NONE
+    return parent.cancel
+
+
+def _removable(runs: Sequence[RunRecord]) -> Iterator[RunRecord]:
+    """Yield the first runs, as many as one command removes with their output."""
+    left_bytes = limits.RUN_OUTPUT_BYTES
+    for run in runs:
+        yield run
+        if (left_bytes := left_bytes - run.output_bytes) <= 0:
+            return
 
 
 def _result(tables: Tables, run: RunRecord, events: Sequence[Event]) -> Applied:
@@ -588,9 +635,13 @@ def _is_over(tables: Tables, namespace: str, wait: Wait) -> bool:
     return run is None or run.namespace != namespace or run.status.has_ended
 
 
-def _check_no_circle(tables: Tables, run: RunRecord, awaited: int) -> None:
-    """Refuse a wait for a run that waits for this one: directly, through others, or for its turn."""
-    rows, left, seen = tables.workflows, [awaited], {awaited}
+def _check_no_circle(tables: Tables, run: RunRecord, awaited: int, seen: set[int]) -> None:
+    """Refuse a wait for a run that waits for this one: directly, through others, or for its turn.
+
+    `seen` has the runs that were followed for the command's other waits.
+    """
+    rows, left = tables.workflows, [] if awaited in seen else [awaited]
+    seen.add(awaited)
     while left and len(seen) <= limits.CIRCLE_RUNS:
         other = rows.run_numbered(left.pop())
         if other is None or other.namespace != run.namespace or other.status.has_ended:

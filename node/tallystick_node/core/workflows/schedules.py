@@ -123,6 +123,8 @@ def fire(tables: Tables, command: FireSchedule) -> Applied:
     last = rows.run_numbered(schedule.last_run)
     if last is None or last.status.has_ended:
         run_id = f"schedule-{schedule.number}-{schedule.due_unix_ms // 1000}"
+        if (known := rows.run(command.target, run_id)) is not None and known.schedule != schedule.name:
+            run_id += f"-{now}-{tables.position}"  # A client has taken the id.
         starting = runs.StartRun(
             now, command.target, run_id, schedule.workflow, schedule.arguments, actor=schedule.actor
         )

@@ -22,6 +22,7 @@ from tallystick_node.storage.pages import AFTER_ANY_NAME
 from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
 from tallystick_node.storage.state.payloads import PAYLOAD_SELECT, payload_of
+from tallystick_node.storage.state.workflows import WORKFLOWS_FORMAT
 
 _ROW: Final = (0, "erasures")
 _ERASED_KEYS: Final = -1
@@ -36,6 +37,8 @@ _REMOVALS: Final = (
     f" CROSS JOIN events USING (position) WHERE r.log IN ({_LOGS})"
 )
 """The times at which references were removed. Finding deletions takes a scan of their table."""
+_RELEASES: Final = "SELECT time_unix_ms FROM payload_releases WHERE namespace = ?1 AND agent = ?2"
+"""The same for the references of runs, messages and schedules."""
 
 
 class SqlErasureTables:
@@ -79,7 +82,8 @@ class SqlErasureTables:
     def payloads(self, command: EraseAgent) -> Sequence[PayloadRecord]:
         names = self._names(command)
         referred = f"position IN (SELECT payload FROM payload_refs WHERE log IN ({_LOGS}))"  # noqa: S608
-        released = f"{_RELEASED} AND touched_unix_ms IN ({_REMOVALS})"
+        removals = f"{_REMOVALS} UNION {_RELEASES}" if self._sql.format >= WORKFLOWS_FORMAT else _REMOVALS
+        released = f"{_RELEASED} AND touched_unix_ms IN ({removals})"
         return [
             payload_of(self._sql, row)
             for which in (referred, released)

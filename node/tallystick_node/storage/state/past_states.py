@@ -23,6 +23,7 @@ from tallystick_node.core.steps import BeginStep, BeginTurn, EndStep, EndTurn
 from tallystick_node.core.teams import TakeTeamCheckpoint
 from tallystick_node.core.transactions import Transact
 from tallystick_node.core.types import LogRecord, Target
+from tallystick_node.core.workflows.inbox import TakeMessage
 from tallystick_node.storage import limits
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import AncestrySegment, ancestry, find_log_numbered
@@ -41,7 +42,7 @@ def changed_logs(command: Command) -> tuple[Target, ...]:
     match command:
         case Checked():
             return changed_logs(command.command)
-        case Append() | Checkpoint() | BeginStep() | EndStep() | BeginTurn() | EndTurn():
+        case Append() | Checkpoint() | BeginStep() | EndStep() | BeginTurn() | EndTurn() | TakeMessage():
             return (command.target,)
         case Transact():
             return tuple(part.target for part in command.parts if part.mutations)

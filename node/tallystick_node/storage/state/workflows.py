@@ -48,14 +48,15 @@ WORKFLOW_TABLES: Final = (
         holder TEXT NOT NULL, claim TEXT NOT NULL, epoch INTEGER NOT NULL, max_recoveries INTEGER NOT NULL,
         claims INTEGER NOT NULL, recoveries INTEGER NOT NULL, fruitless INTEGER NOT NULL, retries INTEGER NOT NULL,
         first_seq INTEGER NOT NULL, read_seq INTEGER NOT NULL, last_seq INTEGER NOT NULL, outputs INTEGER NOT NULL,
-        output_bytes INTEGER NOT NULL, batch INTEGER NOT NULL, usage BLOB NOT NULL, sum INTEGER NOT NULL,
+        output_bytes INTEGER NOT NULL, batch INTEGER NOT NULL, usage BLOB NOT NULL, continued_by TEXT NOT NULL,
+        sum INTEGER NOT NULL,
         UNIQUE (namespace, agent, id)) STRICT""",
     "CREATE INDEX runs_by_token ON runs (token)",
     "CREATE INDEX runs_by_agent ON runs (namespace, agent, number)",
-    "CREATE INDEX runs_by_status ON runs (namespace, status, number)",
+    "CREATE INDEX runs_by_status ON runs (status, namespace, number)",
     "CREATE INDEX runs_by_arguments ON runs (namespace, agent, fingerprint, number)",
     "CREATE INDEX runs_in_queue ON runs (namespace, agent, has_turn DESC, due_unix_ms, number) WHERE status < 4",
-    "CREATE INDEX runs_ready ON runs (namespace, workflow, ready_unix_ms, number) WHERE ready_unix_ms > 0",
+    "CREATE INDEX runs_ready ON runs (namespace, workflow, ready_unix_ms, number, agent) WHERE ready_unix_ms > 0",
     "CREATE INDEX runs_ready_by_agent ON runs (namespace, agent) WHERE ready_unix_ms > 0",
     "CREATE INDEX runs_by_holder ON runs (holder, claim) WHERE status = 2",
     "CREATE INDEX runs_by_parent ON runs (parent) WHERE status < 4 AND parent > 0",
@@ -87,14 +88,17 @@ WORKFLOW_TABLES: Final = (
         arguments BLOB NOT NULL, cron TEXT NOT NULL, timezone TEXT NOT NULL, actor TEXT NOT NULL,
         due_unix_ms INTEGER NOT NULL, last_run INTEGER NOT NULL, sum INTEGER NOT NULL,
         UNIQUE (namespace, agent, name)) STRICT""",
-    "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number)",
+    "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number, agent)",
+    """CREATE TABLE payload_releases (
+        namespace TEXT NOT NULL, agent TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (namespace, agent, time_unix_ms)) STRICT, WITHOUT ROWID""",
 )
 
 _OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
-_OF_AGENTS: Final = ("runs", "messages", "schedules")
+_OF_AGENTS: Final = ("runs", "messages", "schedules", "payload_releases")
 _AGENT: Final = "namespace = ? AND agent = ?"
-_WORK: Final = "namespace = ? AND workflow = ? AND agent >= ? AND agent < ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
+_OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
@@ -103,6 +107,20 @@ class _Counters(NamedTuple):
     last_number: int = 0
     last_event: int = 0
     is_paused: int = 0
+
+
+class _Timed(NamedTuple):
+    """A table whose rows become due: the column of that time, and the table as it is read by time and by agent."""
+
+    time: str
+    by_time: str
+    by_agent: str
+
+
+_READY_RUNS: Final = _Timed("ready_unix_ms", "runs INDEXED BY runs_ready", "runs INDEXED BY runs_ready_by_agent")
+_DUE_SCHEDULES: Final = _Timed(
+    "due_unix_ms", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
+)
 
 
 class RunFilter(NamedTuple):
@@ -203,21 +221,38 @@ class SqlWorkflowTables:
         return self._run(f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND ready_unix_ms > 0", *target[:2])
 
     def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        index = "runs_ready_by_agent" if work.agent else "runs_ready"
-        which = f"INDEXED BY {index} WHERE {_WORK} AND ready_unix_ms > 0 AND ready_unix_ms <= ?"
-        found = [
-            run
-            for names in _names_of(work)
-            for run in self._runs(f"{which} ORDER BY ready_unix_ms, number LIMIT ?", *names, until_unix_ms, limit)
-        ]
-        return sorted(found, key=lambda run: (run.ready_unix_ms, run.number))[:limit]
+        due = self._due(_READY_RUNS, work, until_unix_ms, limit)
+        return [run for _, number in due for run in self._runs("WHERE number = ?", number)]
 
-    def claimed(self, holder: str, claim: str) -> Sequence[RunRecord]:
-        return self._runs("WHERE status = 2 AND holder = ? AND claim = ? ORDER BY number", holder, claim)
+    def first_due(self, work: Work, now_unix_ms: int) -> tuple[int, int] | None:
+        """Return the time and the number of the run or schedule that a worker can claim first.
+
+        A time after `now_unix_ms` may belong to an agent without the worker's prefix, so it only says when to look
+        again. Finding the worker's own could mean passing all sleeping runs of other agents.
+        """
+        kinds = (_READY_RUNS, _DUE_SCHEDULES)
+        if work.agent or not work.prefix:
+            return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
+        if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
+            return min(due)
+        later = [
+            row
+            for time, by_time, _ in (kinds if self.exist else ())
+            for workflow in work.workflows
+            for row in self._sql.rows(
+                f"SELECT {time}, number FROM {by_time} WHERE namespace = ? AND workflow = ? AND {time} > ?"
+                f" AND {time} > 0 ORDER BY {time} LIMIT 1",
+                (work.namespace, workflow, now_unix_ms),
+            )
+        ]
+        return min([(time, number) for time, number in later], default=None)
+
+    def claimed(self, namespace: str, holder: str, claim: str) -> Sequence[RunRecord]:
+        return self._runs(f"{_OF_HOLDER} AND claim = ? AND namespace = ? ORDER BY number", holder, claim, namespace)
 
     def cancelled_of(self, holder: str) -> Sequence[RunRecord]:
         """Return the runs that a worker executes and that are to be cancelled."""
-        return self._runs("WHERE status = 2 AND holder = ? AND cancel > 0 ORDER BY number", holder)
+        return self._runs(f"{_OF_HOLDER} AND cancel > 0 ORDER BY number", holder)
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
@@ -225,7 +260,9 @@ class SqlWorkflowTables:
         return [row[0] for row in self._sql.rows(query, (namespace, limit))] if self.exist else []
 
     def unended_children(self, number: int) -> Sequence[RunRecord]:
-        return self._runs("WHERE status < 4 AND parent > 0 AND parent = ? ORDER BY number", number)
+        return self._runs(
+            "INDEXED BY runs_by_parent WHERE status < 4 AND parent = ? AND parent > 0 ORDER BY number", number
+        )
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
@@ -282,6 +319,11 @@ class SqlWorkflowTables:
             self._delete(table, _AGENT, *names)
         self._note(target)
         return unended
+
+    def add_release(self, target: Target, time_unix_ms: int) -> None:
+        uncollected = "SELECT 1 FROM payloads WHERE refs = 0 AND namespace = ?1 AND touched_unix_ms = time_unix_ms"
+        self._delete("payload_releases", f"namespace = ?1 AND agent = ?2 AND NOT EXISTS ({uncollected})", *target[:2])
+        self._put("payload_releases", (*target[:2], time_unix_ms))
 
     def text(self, number: int, which: Text) -> bytes:
         rows = self._select("run_texts", "WHERE run = ? AND which = ?", number, int(which))
@@ -373,9 +415,8 @@ class SqlWorkflowTables:
 
     def due_schedules(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[Schedule]:
         """Return the schedules that are due until a time, the earliest first."""
-        which = f"INDEXED BY schedules_due WHERE {_WORK} AND due_unix_ms <= ? ORDER BY due_unix_ms, number LIMIT ?"
-        found = [each for names in _names_of(work) for each in self._schedules(which, *names, until_unix_ms, limit)]
-        return sorted(found, key=lambda each: (each.due_unix_ms, each.number))[:limit]
+        due = self._due(_DUE_SCHEDULES, work, until_unix_ms, limit)
+        return [each for _, number in due for each in self._schedules("WHERE number = ?", number)]
 
     def save_schedule(self, schedule: Schedule) -> None:
         self._put("schedules", schedule)
@@ -383,6 +424,44 @@ class SqlWorkflowTables:
 
     def remove_schedule(self, schedule: Schedule) -> None:
         self._delete("schedules", "number = ?", schedule.number)
+
+    def _due(self, kind: _Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
+        """Return the times and numbers of the first rows that a worker can take until a time."""
+        if not (self.exist and limit):
+            return []
+        workflows = dict.fromkeys(work.workflows)
+        found = [each for workflow in workflows for each in self._due_of(kind, work, workflow, until_unix_ms, limit)]
+        return sorted(found)[:limit]
+
+    def _due_of(self, kind: _Timed, work: Work, workflow: str, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
+        """Read the rows that are due and those of the worker's agents side by side, until either gives the answer.
+
+        So a claim is slowed neither by a queue of other agents nor by the sleeping runs of its own.
+        """
+        time, first = kind.time, work.agent or work.prefix
+        end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
+        due = self._sql.each(
+            f"SELECT {time}, number, agent FROM {kind.by_time} WHERE namespace = ? AND workflow = ? AND {time} > 0"
+            f" AND {time} <= ? ORDER BY {time}, number",
+            (work.namespace, workflow, until_unix_ms),
+        )
+        own = self._sql.each(
+            f"SELECT {time}, number, workflow FROM {kind.by_agent} WHERE namespace = ? AND agent >= ? AND agent < ?"
+            f" AND {time} > 0",
+            (work.namespace, first, end),
+        )
+        by_time, by_agent = list[tuple[int, int]](), list[tuple[int, int]]()
+        with closing(due), closing(own):
+            for unix_ms, number, agent in due:
+                if first <= agent < end:
+                    by_time.append((unix_ms, number))
+                    if len(by_time) == limit:
+                        break
+                elif (row := next(own, None)) is None:
+                    return by_agent
+                elif row[2] == workflow and row[0] <= until_unix_ms:
+                    by_agent.append((row[0], row[1]))
+        return by_time
 
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
         return [
@@ -414,13 +493,13 @@ class SqlWorkflowTables:
         return 0 if row is None else int(row[0])
 
     def _put(self, table: str, row: Sequence[Value]) -> None:
-        total = row_sum(*row)
+        total = row_sum(*_portable(row))
         self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
         self._changes.append(b"+%b %d" % (table.encode(), total))
 
     def _delete(self, table: str, which: str, *values: Value) -> None:
         self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
-        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*values)))
+        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*_portable(values))))
 
     def _note(self, target: Target) -> None:
         if self._changed_agents is not None:
@@ -457,12 +536,10 @@ def check_workflows(sql: SqliteConnection) -> None:
 
 def _checked(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[Any]:
     *columns, stored = row
-    check_sum(sql.path, f"a row of {table}", stored, *columns)
+    check_sum(sql.path, f"a row of {table}", stored, *_portable(columns))
     return columns
 
 
-def _names_of(work: Work) -> list[tuple[str, str, str, str]]:
-    """Return the values of `_WORK` for each workflow."""
-    first = work.agent or work.prefix
-    end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
-    return [(work.namespace, workflow, first, end) for workflow in dict.fromkeys(work.workflows)]
+def _portable(columns: Sequence[Value]) -> list[Value]:
+    """Return the values for a checksum. It takes the `repr` of a text, which for new characters depends on Python."""
+    return [each.encode() if type(each) is str and not each.isascii() else each for each in columns]
