@@ -138,6 +138,7 @@ class Restored:
         old_cluster_id: cluster of the backup, or empty if unknown.
         has_documents: whether the backup contained documents.
         access: None if it contained no access rules.
+        has_paused_runs: the store has had runs, messages or schedules, and starts no run until they are resumed.
     """
 
     id: RestoreId
@@ -146,6 +147,7 @@ class Restored:
     old_cluster_id: str
     has_documents: bool
     access: RestoredAccess | None = None
+    has_paused_runs: bool = False
 
 
 def restore(
@@ -271,6 +273,8 @@ def _prepare(
     has_documents = _verify(making)
     if restore_id.time_unix_ms:
         _raise_epochs(making / STATE_NAME, restore_id.time_unix_ms)
+    with closing(open_sql(making / STATE_NAME, busy_timeout_s=0)) as sql:
+        has_paused_runs = pause_workflows(sql)
     with closing(Database.open(making / STATE_NAME, checked_bytes=0)) as database:
         old = decode_members(database.members) if database.members is not None else Members.of(())
         if restore_id.group == old.group:
@@ -295,13 +299,12 @@ def _prepare(
         database.checkpoint()
         position, agents = database.position, database.reads.agent_count
     _begin_journal(making / JOURNAL_NAME, index, term)
-    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access)
+    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access, has_paused_runs)
 
 
 def _raise_epochs(path: Path, time_unix_ms: int) -> None:
     with closing(open_sql(path, busy_timeout_s=0)) as sql:
         save_epoch_floor(sql, max(min(time_unix_ms, _LAST_UNIX_MS) * 1000, highest_epoch(sql) + _EPOCHS_BEYOND))
-        pause_workflows(sql)
 
 
 def _new_members(members: Members, old: Members, restore_id: RestoreId) -> Members:

@@ -304,5 +304,8 @@ USAGE_ANCESTORS: Final = 32
 CIRCLE_RUNS: Final = 10_000
 """Runs that are followed to find out whether a run would wait for itself."""
 
+RUNS_CANCELLED_AT_ONCE: Final = 300
+"""Children of cancelled runs that one command reaches. The leader continues with the others at once."""
+
 RUNS_REMOVED_AT_ONCE: Final = 100
 """Ended runs, outputs and taken messages that one command removes. It removes fewer runs if their output is large."""

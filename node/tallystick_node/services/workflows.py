@@ -1,4 +1,4 @@
-"""What workflows need in a node beside their commands: waiting for changes, cron times, and removing ended runs."""
+"""What workflows need in a node beside their commands: waiting for changes, cron times, and background tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.workflows.records import WorkflowEvent
-from tallystick_node.core.workflows.runs import RemoveEndedRuns, RunsResult
+from tallystick_node.core.workflows.runs import PassOnCancels, RemoveEndedRuns, RunsResult
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
@@ -20,7 +20,8 @@ log = logging.getLogger(__name__)
 PROGRESS_S: Final = 5.0
 """A stream about workflows sends a message after this time at the latest, so that its client notices a lost node."""
 
-_REMOVE_TIMEOUT_S: Final = 5.0
+_SUBMIT_TIMEOUT_S: Final = 5.0
+_CANCEL_AGAIN_S: Final = 0.5
 _REMOVE_AGAIN_S: Final = 30.0
 """The pause of a node that cannot remove what is due, since it doesn't lead or the clocks disagree."""
 _BETWEEN_REMOVALS_S: Final = 0.05
@@ -37,12 +38,15 @@ class WorkflowChanges:
         self._waiting: dict[Subject, dict[asyncio.Future[None], None]] = {}
         self._is_closed = False
         self.tables_exist: Final = asyncio.Event()
+        self.has_cancels: Final = asyncio.Event()
         self.on_events(())
 
     def on_events(self, events: Sequence[Event]) -> None:
         if not self._tables.exist or (events and not any(type(event) is WorkflowEvent for event in events)):
             return
         self.tables_exist.set()
+        if self._tables.may_have_pending_cancels:
+            self.has_cancels.set()
         changed = self._tables.take_changed_agents()
         if changed is None or not events:  # Without events, a snapshot has replaced the state.
             self._wake(list(self._waiting))
@@ -90,6 +94,29 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
+class CancelTask:
+    """Background task that passes cancels on to the children that were too many for one command."""
+
+    def __init__(self, log: ReplicatedLog, tables: SqlWorkflowTables, changes: WorkflowChanges) -> None:
+        self._log = log
+        self._tables = tables
+        self._changes = changes
+
+    async def run(self) -> None:
+        """Pass cancels on until this task is cancelled."""
+        while await self._changes.has_cancels.wait():
+            if self._log.read_or_stop(self._tables.first_pending_cancel) is None:
+                self._tables.may_have_pending_cancels = False
+                self._changes.has_cancels.clear()
+            elif self._log.leading_term is None:
+                await asyncio.sleep(_CANCEL_AGAIN_S)
+            else:
+                try:
+                    await self._log.submit(PassOnCancels(self._log.unix_ms()), _SUBMIT_TIMEOUT_S, RunsResult)
+                except TallystickError:  # The leader has changed, or the disk is full. Both are logged elsewhere.
+                    await asyncio.sleep(_CANCEL_AGAIN_S)
+
+
 class RunRemovalTask:
     """Background task that removes ended runs, their output and taken messages once they are old enough."""
 
@@ -129,7 +156,7 @@ class RunRemovalTask:
             return 1.0
         command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms))
         try:
-            await self._log.submit(command, _REMOVE_TIMEOUT_S, RunsResult)
+            await self._log.submit(command, _SUBMIT_TIMEOUT_S, RunsResult)
         except TallystickError as error:
             log.info("could not remove ended runs; retrying", extra={"event": "runs_not_removed", "why": str(error)})
             return _REMOVE_AGAIN_S

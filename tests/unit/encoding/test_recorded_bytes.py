@@ -128,6 +128,7 @@ SAMPLES = [
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me"),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me"),
     runs.CancelRun(7, AGENT, "r", True, "me"),
+    runs.PassOnCancels(7),
     runs.RetryRun(7, AGENT, "r", 2),
     runs.ResumeRuns(7),
     runs.RemoveEndedRuns(7, 2, 3),

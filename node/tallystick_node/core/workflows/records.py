@@ -188,6 +188,16 @@ class Schedule(NamedTuple):
     last_run: int = 0
 
 
+class PendingCancel(NamedTuple):
+    """A cancel that has yet to reach the children of a run whose numbers are above `after` and at most `upto`."""
+
+    parent: int
+    why: Cancel
+    is_forced: bool
+    after: int
+    upto: int
+
+
 class WorkflowEvent(NamedTuple):
     """A command has changed rows of workflows, and `hash` covers the changes. Only the newest such event is stored."""
 
@@ -227,6 +237,11 @@ class WorkflowTables(Protocol):
         ...
 
     def set_paused(self, *, is_paused: bool) -> None: ...
+
+    @property
+    def last_number(self) -> int:
+        """The highest number that a run, message or schedule has had."""
+        ...
 
     def next_number(self) -> int:
         """Return a number that no run, message or schedule has had."""
@@ -268,7 +283,15 @@ class WorkflowTables(Protocol):
         """Return the running runs that a request has claimed."""
         ...
 
-    def unended_children(self, number: int) -> Sequence[RunRecord]: ...
+    def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        """Return the lowest numbers of a run's unended children that are above `after` and at most `upto`."""
+        ...
+
+    def first_pending_cancel(self) -> PendingCancel | None: ...
+
+    def save_pending_cancel(self, pending: PendingCancel) -> None: ...
+
+    def remove_pending_cancel(self, pending: PendingCancel) -> None: ...
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         """Return runs that ended before a time, the oldest first."""

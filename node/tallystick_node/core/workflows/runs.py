@@ -26,6 +26,7 @@ from tallystick_node.core.types import MAIN, Applied, Target
 from tallystick_node.core.workflows.records import (
     NEVER,
     Cancel,
+    PendingCancel,
     RunRecord,
     RunStatus,
     Text,
@@ -200,6 +201,16 @@ class CancelRun:
         check_agent(self.target)
         check_label("id", self.id)
         checks.check_actor(self.actor)
+
+
+@dataclass(frozen=True, slots=True)
+class PassOnCancels:
+    """Cancel further children of cancelled runs, which were too many for one command."""
+
+    time_unix_ms: int
+
+    def check(self) -> None:
+        """Only a node makes this command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,6 +395,10 @@ def cancel(tables: Tables, command: CancelRun) -> Applied:
     run, now = find_run(tables, command.target, command.id), command.time_unix_ms
     why = Cancel.TIMEOUT if 0 < run.deadline_unix_ms <= now else Cancel.REQUESTED
     return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced))
+
+
+def pass_on_cancels(tables: Tables, command: PassOnCancels) -> Applied:
+    return Applied(RunsResult(), tuple(_cancel_children(tables, command.time_unix_ms)))
 
 
 def retry(tables: Tables, command: RetryRun) -> Applied:
@@ -659,20 +674,40 @@ def _check_no_circle(tables: Tables, run: RunRecord, awaited: int, seen: set[int
 
 
 def _cancel(tables: Tables, runs: Collection[RunRecord], why: Cancel, now: int, *, is_forced: bool) -> list[Event]:
-    rows, left = tables.workflows, [run.number for run in runs]
+    events = [event for run in runs for event in _cancel_one(tables, run.number, why, now, is_forced=is_forced)]
+    return events + _cancel_children(tables, now) if runs else events
+
+
+def _cancel_one(tables: Tables, number: int, why: Cancel, now: int, *, is_forced: bool) -> list[Event]:
+    rows = tables.workflows
+    run = rows.run_numbered(number)
+    if run is None or run.status.has_ended or (run.cancel and run.has_turn and not is_forced):
+        return []
+    if rows.unended_children(number, 0, rows.last_number, 1):  # Those that its cleanup starts get higher numbers.
+        rows.save_pending_cancel(PendingCancel(number, why, is_forced, 0, rows.last_number))
+    run = run._replace(cancel=run.cancel or why)
+    if is_forced or not run.has_turn:
+        return _end(tables, run, RunStatus.CANCELLED, b"null", now, "")
+    if run.status is RunStatus.WAITING:
+        _make_due(tables, run, now)
+    else:
+        rows.save_run(run)
+    return []
+
+
+def _cancel_children(tables: Tables, now: int) -> list[Event]:
+    """Let the pending cancels reach as many runs as one command may change."""
+    rows, left = tables.workflows, limits.RUNS_CANCELLED_AT_ONCE
     events: list[Event] = []
-    while left:
-        run = rows.run_numbered(left.pop())
-        if run is None or run.status.has_ended or (run.cancel and run.has_turn and not is_forced):
-            continue
-        left += [child.number for child in rows.unended_children(run.number)]
-        run = run._replace(cancel=run.cancel or why)
-        if is_forced or not run.has_turn:
-            events += _end(tables, run, RunStatus.CANCELLED, b"null", now, "")
-        elif run.status is RunStatus.WAITING:
-            _make_due(tables, run, now)
+    while left and (pending := rows.first_pending_cancel()) is not None:
+        children = rows.unended_children(pending.parent, pending.after, pending.upto, left)
+        if len(children) == left:
+            rows.save_pending_cancel(pending._replace(after=children[-1]))
         else:
-            rows.save_run(run)
+            rows.remove_pending_cancel(pending)
+        for number in children:
+            events += _cancel_one(tables, number, pending.why, now, is_forced=pending.is_forced)
+        left -= max(1, len(children))
     return events
 
 

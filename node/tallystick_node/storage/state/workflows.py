@@ -18,6 +18,7 @@ from tallystick_node.core.workflows.records import (
     Message,
     OutputEvent,
     OutputKind,
+    PendingCancel,
     RunRecord,
     RunStatus,
     Schedule,
@@ -89,6 +90,9 @@ WORKFLOW_TABLES: Final = (
         due_unix_ms INTEGER NOT NULL, last_run INTEGER NOT NULL, sum INTEGER NOT NULL,
         UNIQUE (namespace, agent, name)) STRICT""",
     "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number, agent)",
+    """CREATE TABLE pending_cancels (
+        parent INTEGER PRIMARY KEY, why INTEGER NOT NULL, is_forced INTEGER NOT NULL,
+        after_number INTEGER NOT NULL, upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
     """CREATE TABLE payload_releases (
         namespace TEXT NOT NULL, agent TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, sum INTEGER NOT NULL,
         PRIMARY KEY (namespace, agent, time_unix_ms)) STRICT, WITHOUT ROWID""",
@@ -138,6 +142,9 @@ class SqlWorkflowTables:
 
     Args:
         flush: writes buffered rows to the database.
+
+    Attributes:
+        may_have_pending_cancels: saves a query after most changes. Whoever finds that there are none clears it.
     """
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
@@ -146,11 +153,11 @@ class SqlWorkflowTables:
         self._counters = _Counters()
         self._changes: list[bytes] = []
         self._changed_agents: dict[Target, None] | None = {}
-        self.exist = False
+        self.exist = self.may_have_pending_cancels = False
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
-        self.exist = self._sql.format >= WORKFLOWS_FORMAT
+        self.exist = self.may_have_pending_cancels = self._sql.format >= WORKFLOWS_FORMAT
         rows = self._select("workflows", "")
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
         self._changes.clear()
@@ -170,6 +177,10 @@ class SqlWorkflowTables:
         self._counters = self._counters._replace(is_paused=int(is_paused))
         self._put("workflows", (1, *self._counters))
         self._changed_agents = None
+
+    @property
+    def last_number(self) -> int:
+        return self._counters.last_number
 
     def next_number(self) -> int:
         self._counters = self._counters._replace(last_number=self._counters.last_number + 1)
@@ -259,10 +270,24 @@ class SqlWorkflowTables:
         query = "SELECT DISTINCT holder FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ? LIMIT ?"
         return [row[0] for row in self._sql.rows(query, (namespace, limit))] if self.exist else []
 
-    def unended_children(self, number: int) -> Sequence[RunRecord]:
-        return self._runs(
-            "INDEXED BY runs_by_parent WHERE status < 4 AND parent = ? AND parent > 0 ORDER BY number", number
+    def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        query = (
+            "SELECT number FROM runs INDEXED BY runs_by_parent WHERE status < 4 AND parent = ? AND parent > 0"
+            " AND number > ? AND number <= ? ORDER BY number LIMIT ?"
         )
+        return [row[0] for row in self._sql.rows(query, (parent, after, upto, limit))]
+
+    def first_pending_cancel(self) -> PendingCancel | None:
+        for parent, why, is_forced, after, upto in self._select("pending_cancels", "ORDER BY parent LIMIT 1"):
+            return PendingCancel(parent, Cancel(why), bool(is_forced), after, upto)
+        return None
+
+    def save_pending_cancel(self, pending: PendingCancel) -> None:
+        self._put("pending_cancels", [int(each) for each in pending])
+        self.may_have_pending_cancels = True
+
+    def remove_pending_cancel(self, pending: PendingCancel) -> None:
+        self._delete("pending_cancels", "parent = ?", pending.parent)
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
@@ -508,19 +533,24 @@ class SqlWorkflowTables:
                 self._changed_agents = None
 
 
-def pause_workflows(sql: SqliteConnection) -> None:
-    """Keep the runs and schedules of a restored database from starting. They may have finished long ago."""
+def pause_workflows(sql: SqliteConnection) -> bool:
+    """Keep the runs and schedules of a restored database from starting. They may have finished long ago.
+
+    Returns:
+        whether the database has the tables of workflows.
+    """
     tables = SqlWorkflowTables(sql, lambda: None)
     tables.reset()
     if tables.exist:
         tables.set_paused(is_paused=True)
+    return tables.exist
 
 
 def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    for table in ("workflows", *_OF_AGENTS, *_OF_RUNS):
+    for table in ("workflows", "pending_cancels", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 _checked(sql, table, row)

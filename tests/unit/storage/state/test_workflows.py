@@ -1,0 +1,316 @@
+"""The commands of workflows on a database: their limits, repeated requests, the format, and the work of a claim."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from tallystick import Invalid, Reason
+from tallystick_node.core import limits
+from tallystick_node.core.leases import AcquireLease, ExpireLease
+from tallystick_node.core.types import Refusal
+from tallystick_node.core.workflows import inbox, output, runs, schedules
+from tallystick_node.core.workflows.records import Cancel, OutputEvent, OutputKind, RunStatus, Work
+from tallystick_node.encoding.commands import decode_commands, encode_command
+from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
+from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
+from tallystick_node.storage.state import workflows
+from tallystick_node.storage.state.database import Database
+from tallystick_node.storage.state.sql_schema import FORMAT
+from tallystick_node.storage.state.verify import verify
+from tests.unit.storage.state.helpers import START_MS, append, delete_agent, set_op, target
+
+NOW = START_MS
+LATER = NOW + 86_400_000
+
+
+class Store:
+    """A database whose commands pass through their checks and their encoding."""
+
+    def __init__(self, path, **options):
+        self.database = Database.open(path, **options)
+        self.rows = self.database.reads.workflows
+        self.claims = 0
+
+    def close(self):
+        self.database.close()
+
+    def all(self, commands):
+        decoded = [each for command in commands for each in decode_commands(encode_command(command))]
+        (results,) = self.database.apply([(self.database.applied_index + 1, 1, decoded, None)])
+        return [each.outcome for each in results]
+
+    def do(self, command):
+        return self.all([command])[0]
+
+    def start(self, agent="a", run_id="r", **options):
+        return self.do(start(agent, run_id, **options)).runs[0]
+
+    def claim(self, agent="a", **options):
+        self.claims += 1
+        return self.do(claim(agent=agent, key=str(self.claims), **options)).runs[0]
+
+    def now(self, run):
+        return self.rows.run_numbered(run.number)
+
+
+def start(agent="a", run_id="r", **options):
+    return runs.StartRun(NOW, target(agent), run_id, "w", b"[]", **options)
+
+
+def claim(prefix="", agent="", key="key", limit=1, now=NOW, max_recoveries=1):
+    return runs.ClaimRuns(now, "demo", ("w",), (max_recoveries,), prefix, agent, "worker", key, 1000, limit)
+
+
+def end(run, status=RunStatus.DONE):
+    return runs.EndRun(NOW, run.target, run.number, run.epoch, status, b"null")
+
+
+def emit(run, *events, batch=1):
+    return output.AddOutput(NOW, run.target, run.number, run.epoch, batch, events)
+
+
+def schedule(agent, due_unix_ms):
+    return schedules.SetSchedule(NOW, target(agent), "s", "w", b"[]", "@daily", "", due_unix_ms)
+
+
+def take(target, epoch, message, name):
+    mutations = step_begun_mutation(name, 1, b"", ""), completed_mutation(name, 1, message.value, "")
+    return inbox.TakeMessage(NOW, target, epoch, message.number, name, *mutations)
+
+
+@pytest.fixture
+def store(tmp_path):
+    with closing(Store(tmp_path / "state.db")) as store:
+        yield store
+        verify(store.database._sql)
+
+
+def test_the_format_changes_only_with_the_first_row(store):
+    missing = b'{"$payload":"%b"}' % (b"ab" * 32)
+    store.all(
+        [
+            append([set_op("/n", "1")]),
+            replace(start(), arguments=missing),
+            inbox.SendMessage(NOW, target(), "k", missing),
+            claim(),
+            runs.CancelRun(NOW, target(), "r"),
+            runs.PassOnCancels(NOW),
+            runs.ResumeRuns(NOW),
+            runs.RemoveEndedRuns(NOW, NOW, NOW),
+            schedules.DeleteSchedule(NOW, target(), "s"),
+            schedules.FireSchedule(NOW, target(), "s", 1, 2),
+        ]
+    )
+    assert (store.database._sql.format, store.database.position) == (FORMAT, 1)
+    assert store.rows.first_due(Work("demo", ["w"], "a", ""), NOW) is None
+    store.start()
+    assert store.database._sql.format == workflows.WORKFLOWS_FORMAT
+
+
+@pytest.mark.parametrize("room_pages", [0, 12, 60], ids=["no table", "some tables", "all tables"])
+def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
+    commands = [start(), replace(start("b"), arguments=b'"%b"' % (b"x" * 400_000)), claim(limit=2)]
+    with closing(Store(tmp_path / "full.db", waiting_commands=10)) as full:
+        for each in (store, full):
+            each.do(append([set_op("/n", "1")]))
+        sql = full.database._sql
+        sql.execute(f"PRAGMA max_page_count = {sql.row('PRAGMA page_count')[0] + room_pages}")
+        with pytest.raises(DiskFullError):
+            full.all(commands)
+        assert (sql.format, full.rows.run(target(), "r")) == (FORMAT, None)
+        sql.execute("PRAGMA max_page_count = 100000")
+        assert full.all(commands) == store.all(commands)
+        assert full.database.digest == store.database.digest
+
+
+def test_checksums_do_not_depend_on_which_characters_python_knows(store, monkeypatch):
+    row_sum, texts = workflows.row_sum, []
+    monkeypatch.setattr(workflows, "row_sum", lambda *row: texts.append(repr(row)) or row_sum(*row))
+    run = store.start(run_id="é", actor="\U0001fae8")
+    assert store.now(run).actor == "\U0001fae8" and texts and all(text.isascii() for text in texts)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE runs SET epoch = 9",
+        "UPDATE run_texts SET text = x'31'",
+        "UPDATE messages SET taker = 'x'",
+        "UPDATE schedules SET due_unix_ms = 1",
+        "UPDATE workflows SET last_number = 1",
+        "DELETE FROM run_texts",
+        "DELETE FROM runs",
+    ],
+)
+def test_verify_finds_damaged_and_missing_rows(tmp_path, damage):
+    with closing(Store(tmp_path / "state.db")) as store:
+        store.all([start(), inbox.SendMessage(NOW, target(), "k", b"1"), schedule("a", LATER)])
+        store.database._sql.execute(damage)
+        with pytest.raises(DatabaseDamagedError):
+            verify(store.database._sql)
+
+
+def test_every_message_that_can_be_sent_can_be_taken(store):
+    def nested(depth):
+        return inbox.SendMessage(NOW, target(), "k", b"[" * depth + b"]" * depth)
+
+    with pytest.raises(Invalid, match="nested deeper"):
+        store.do(nested(limits.JSON_DEPTH))
+    message = store.do(nested(limits.JSON_DEPTH - 1)).message
+    assert store.do(take(target(), 0, message, "s")).message.taker == "s"
+
+
+def test_taking_a_message_counts_as_progress(store):
+    store.start()
+    for number in range(3):
+        run, message = store.claim(), store.do(inbox.SendMessage(NOW, target(), str(number), b"1")).message
+        store.all([take(run.target, run.epoch, message, f"s{number}"), ExpireLease(NOW, run.target, run.epoch, 0)])
+    assert (store.now(run).status, store.now(run).recoveries) == (RunStatus.QUEUED, 3)
+
+
+@pytest.mark.parametrize("status", [RunStatus.DONE, RunStatus.FAILED])
+def test_a_repeated_start_does_not_execute_the_run_that_it_continued_again(store, status):
+    first = store.start()
+    assert store.start(run_id="again", continues=True).number == first.number
+    store.do(end(store.claim(), status))
+    repeated = store.start(run_id="again", continues=True)
+    assert (repeated.number, repeated.status) == (first.number, status)
+    assert store.start(run_id="another", continues=True).status is RunStatus.QUEUED
+
+
+def test_repeated_requests_of_a_worker_change_nothing(store):
+    store.all([start("a"), start("b"), start("a", "next")])
+    (run,) = store.do(claim()).runs
+    assert store.do(claim()).runs == (run,)
+    assert store.do(replace(claim(), namespace="other")).runs == ()
+    suspend = runs.SuspendRun(NOW, run.target, run.number, run.epoch, wake_unix_ms=NOW)
+    store.do(suspend)
+    again = store.claim()
+    assert store.do(suspend).reason is Reason.STALE_OWNER and store.now(run) == again
+    store.do(end(again))
+    following = store.claim()
+    assert store.do(end(again)).replayed and store.now(following).status is RunStatus.RUNNING
+
+
+def test_a_schedule_fires_although_a_client_has_taken_the_id_of_its_run(store):
+    number = store.do(schedule("a", NOW)).schedule.number
+    store.do(replace(start(run_id=f"schedule-{number}-{NOW // 1000}"), arguments=b"[1]"))
+    fire = schedules.FireSchedule(NOW, target(), "s", NOW, LATER)
+    store.all([fire, fire])
+    assert [run.schedule for run in store.rows.unended(target(), 10)] == ["", "s"]
+
+
+def test_a_cancel_reaches_a_child_that_was_on_its_way_but_none_of_the_cleanup(store):
+    store.start()
+    parent = store.claim().number
+    store.do(runs.CancelRun(NOW, target(), "r"))
+    assert store.start("b", parent=parent, inherits_cancel=True).status is RunStatus.CANCELLED
+    assert store.start("c", parent=parent).status is RunStatus.QUEUED
+    store.do(runs.CancelRun(NOW, target(), "r", is_forced=True))
+    assert store.start("d", parent=parent).status is RunStatus.CANCELLED
+
+
+def test_a_cancel_reaches_many_children_in_several_commands(store, monkeypatch):
+    monkeypatch.setattr(limits, "RUNS_CANCELLED_AT_ONCE", 3)
+    store.start()
+    parent = store.claim()
+    family = [store.start(f"child{number}", parent=parent.number) for number in range(4)]
+    family += [store.start(f"grand{number}", parent=family[-1].number) for number in range(4)]
+    store.do(runs.CancelRun(NOW, target(), "r"))
+    cleanup, cancelled = store.start("cleanup", parent=parent.number), []
+    for _ in range(3):
+        cancelled.append(sum(store.now(run).status is RunStatus.CANCELLED for run in family))
+        store.do(runs.PassOnCancels(NOW))
+    assert (cancelled, store.rows.first_pending_cancel()) == ([3, 6, 8], None)
+    assert (store.now(parent).cancel, store.now(cleanup).cancel) == (Cancel.REQUESTED, Cancel.NONE)
+
+
+def test_a_circle_is_found_behind_waits_that_have_none(store):
+    store.all([start(agent) for agent in "abcd"])
+    a, b, c, d = (store.claim(agent) for agent in "abcd")
+    store.do(runs.SuspendRun(NOW, b.target, b.number, b.epoch, runs=(c.number,)))
+    store.do(runs.SuspendRun(NOW, d.target, d.number, d.epoch, runs=(c.number, a.number)))
+    refusal = store.do(runs.SuspendRun(NOW, a.target, a.number, a.epoch, runs=(b.number, c.number, d.number)))
+    assert (refusal.reason, refusal.metadata["awaited"]) == (Reason.RUN_CIRCLE, str(d.number))
+
+
+def test_a_run_continues_when_the_agent_of_the_run_that_it_awaits_is_deleted(store):
+    awaited, _ = store.start("b"), store.start()
+    run = store.claim()
+    store.do(runs.SuspendRun(NOW, run.target, run.number, run.epoch, runs=(awaited.number,)))
+    assert store.now(run).status is RunStatus.WAITING
+    store.do(delete_agent("b"))
+    assert (store.now(awaited), store.claim().number) == (None, run.number)
+
+
+def test_odd_usage_figures_are_summed_or_left_out(store):
+    parent = store.start("parent")
+    store.start(parent=parent.number)
+    run = store.claim()
+    odd = b'{"int":18446744073709551615,"float":1e308,"less":-9223372036854775808}'
+    many = json.dumps(dict.fromkeys(map(str, range(100)), 1)).encode()
+    store.do(emit(run, *[OutputEvent(OutputKind.USAGE, "s", 1, text) for text in (odd, many)]))
+    store.do(emit(run, OutputEvent(OutputKind.USAGE, "s", 1, odd), batch=2))
+    sums = json.loads(store.now(parent).usage)
+    assert (sums["int"], sums["float"], sums["less"], len(sums)) == (2.0**65, 1e308, -(2.0**64), limits.USAGE_NAMES)
+    with pytest.raises(Invalid, match="10001 events"):
+        store.do(emit(run, *[OutputEvent(OutputKind.RESET, "s", 1, b"")] * 10_001))
+
+
+def test_one_command_removes_a_limited_amount_of_output(store, monkeypatch):
+    monkeypatch.setattr(limits, "RUN_OUTPUT_BYTES", 200)
+    for agent in "abcde":
+        store.start(agent)
+        run = store.claim(agent)
+        store.all([emit(run, OutputEvent(OutputKind.VALUE, "s", 1, b"1")), end(run)])
+    store.do(runs.RemoveEndedRuns(LATER, 0, LATER))
+    assert [run.agent for run in store.rows.ended(LATER, 10, with_output=True)] == ["c", "d", "e"]
+    store.do(runs.RemoveEndedRuns(LATER, LATER, 0))
+    assert [run.agent for run in store.rows.ended(LATER, 10)] == ["e"]
+
+
+def test_a_claim_gets_the_oldest_ready_runs_of_its_agents(store):
+    agents = ["x/1", "x/2", "x/3", "x/4", "y/3", "y/1", "y/10", "z/1"]
+    store.all([start(agent) for agent in agents] + [start("y/later", at_unix_ms=LATER)])
+    store.all([replace(start("y/other"), workflow="other"), start("y/held")])
+    assert not isinstance(store.do(AcquireLease(NOW, target("y/held"), "someone", 1000)), Refusal)
+    for prefix, agent, limit, wanted in [
+        ("y/", "", 2, ["y/3", "y/1"]),
+        ("y/", "", 9, ["y/3", "y/1", "y/10"]),
+        ("", "y/1", 9, ["y/1"]),
+        ("y/l", "", 9, []),
+        ("y/o", "", 9, []),
+        ("", "", 9, agents),
+    ]:
+        assert [run.agent for run in store.rows.ready(Work("demo", ["w"], prefix, agent), NOW, limit)] == wanted
+    assert store.rows.first_due(Work("demo", ["w"], "y/l", ""), NOW)[0] == LATER
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("others", "at_unix_ms", "prefix"),
+    [("x/", LATER, ""), ("x/", LATER, "y/"), ("y/", LATER, "y/"), ("x/", 0, "y/"), ("y/", 0, "y/")],
+    ids=["asleep", "others asleep", "own asleep", "others queued", "own queued"],
+)
+def test_the_work_for_a_run_does_not_grow_with_the_number_of_runs(store, others, at_unix_ms, prefix):
+    def instructions(count):
+        names = [f"{others}{count}/{number}" for number in range(count)]
+        store.all([start(name, at_unix_ms=at_unix_ms) for name in names])
+        store.all([schedule(name, at_unix_ms or NOW) for name in names[::4]])
+        work, done = Work("demo", ["w"], prefix, ""), []
+        store.database._sql._connection.set_progress_handler(lambda: done.append(1), 1)
+        store.rows.first_due(work, NOW)
+        store.rows.due_schedules(work, NOW, 1)
+        store.start(f"y/new{count}")
+        run = store.claim("", prefix=prefix)
+        store.rows.cancelled_of("worker")
+        store.all([runs.CancelRun(NOW, run.target, run.id), end(run), runs.RemoveEndedRuns(NOW, NOW, NOW)])
+        store.database._sql._connection.set_progress_handler(None, 0)
+        return len(done)
+
+    few = instructions(10)
+    assert instructions(400) < few + 200
