@@ -81,6 +81,7 @@ def check_queues(store):
         for first in queue[:1]:
             assert first.ready_unix_ms == (0 if is_held else first.due_unix_ms)
             assert (first.status is RunStatus.RUNNING) == (is_held and lease.epoch == first.epoch)
+            assert not first.has_turn or first.has_timer == (first.status is RunStatus.WAITING)
             assert first.due_unix_ms or first.status is not RunStatus.QUEUED
     for run in known:
         waits = store.rows.waits(run.number)

@@ -301,12 +301,15 @@ class RunResponse(_message.Message):
     IS_PAUSED_FIELD_NUMBER: _builtins.int
     REPLAYED_FIELD_NUMBER: _builtins.int
     HAS_LATER_WRITES_FIELD_NUMBER: _builtins.int
+    IS_TIME_UNKNOWN_FIELD_NUMBER: _builtins.int
     now_unix_ms: _builtins.int
     is_paused: _builtins.bool
     """the store was restored, and its runs have not been resumed"""
     replayed: _builtins.bool
     has_later_writes: _builtins.bool
     """of RetryRun: the agent's log has grown since the run failed"""
+    is_time_unknown: _builtins.bool
+    """the clocks disagree: `now_unix_ms` is that of one node, so no timer may use it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -320,10 +323,11 @@ class RunResponse(_message.Message):
         is_paused: _builtins.bool = ...,
         replayed: _builtins.bool = ...,
         has_later_writes: _builtins.bool = ...,
+        is_time_unknown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner
+from tallystick.errors import Conflict, Invalid, Reason, Refused, StaleOwner, Unavailable
 from tallystick.v1 import common_pb2, workflow_pb2_grpc
 from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.api import calls, messages
@@ -39,6 +39,8 @@ _HOLDERS: Final = 1000
 _FIRED_AT_ONCE: Final = 100
 _REPEAT_WORK_S: Final = 0.05
 """The first pause before a worker hears again of work that it has not claimed. Another node's clock may be behind."""
+_UNKNOWN_TIME_S: Final = 0.5
+"""How often a stream with a timer looks whether the node knows cluster time again."""
 _BETWEEN_NEWS_S: Final = 0.002
 _BROKEN_SCHEDULE_MS: Final = 3_600_000
 
@@ -61,7 +63,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if request.HasField("parent"):
             await self._log.catch_up(calls.timeout_s(context))
             parent = self._find(Target(target.namespace, request.parent.agent), request.parent.id).number
-        now = self._log.unix_ms()
+        now = await self._known_unix_ms(context) if request.at_unix_ms or request.delay_ms else self._log.unix_ms()
         command = runs.StartRun(
             now,
             target,
@@ -153,7 +155,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     @calls.unary
     async def SetSchedule(self, request: pb.SetScheduleRequest, context: Context) -> pb.ScheduleResponse:
         checks.check_bytes("cron", request.cron.encode(), limits.CRON_BYTES)
-        now, cron, timezone = self._log.unix_ms(), request.cron, request.timezone
+        now, cron, timezone = await self._known_unix_ms(context), request.cron, request.timezone
         command = schedules.SetSchedule(
             now,
             _target(request.agent),
@@ -191,11 +193,12 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         clock, sent_s = asyncio.get_running_loop().time, 0.0
         while True:
             now = self._log.unix_ms()
-            first = None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, now))
-            has_work = first is not None and first[0] <= now
+            until_unix_ms = now if self._log.knows_time else 0
+            first = None if self._rows.is_paused else self._read(partial(self._rows.first_due, work, until_unix_ms))
+            has_work = first is not None and first[0] <= until_unix_ms
             news = pb.WatchWorkResponse(
                 has_work=has_work,
-                cancelled=[run.number for run in self._read(lambda: self._rows.cancelled_of(holder))],
+                cancelled=[run.number for run in self._read(lambda: self._rows.cancelled_of(work, holder))],
                 holders=self._read(lambda: self._rows.holders(work.namespace, _HOLDERS))
                 if request.wants_holders
                 else (),
@@ -210,6 +213,8 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 sent_s = clock()
             else:
                 due_in_s = None if first is None else ((repeat_unix_ms if has_work else first[0]) - now + 1) / 1000
+                if first is not None and not has_work and not until_unix_ms:
+                    due_in_s = _UNKNOWN_TIME_S
                 await self._changes.wait((work.namespace, work.agent), due_in_s)
                 if has_work:  # The worker knows of work, so many changes can share one look.
                     await asyncio.sleep(_BETWEEN_NEWS_S)
@@ -231,20 +236,18 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 request.ttl_ms,
                 request.limit,
                 calls.actor(context, request.actor),
+                ignores_time=not self._log.knows_time,
             )
 
         claim().check()
         await self._log.wait_version(Since.WORKFLOWS, "a workflow", timeout_s)
         await self._log.catch_up(timeout_s)
-        if request.limit and not self._rows.is_paused:
+        if request.limit and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
         command = claim()
         # All idle workers learn of a run, and those that come too late need no entry in the log.
         found = self._read(
-            lambda: (
-                self._rows.ready(work, command.time_unix_ms, 1)
-                or self._rows.claimed(work.namespace, holder, request.claim)
-            )
+            lambda: self._rows.ready(work, command.until_unix_ms, 1) or self._rows.claimed(work, holder, request.claim)
         )
         claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()
         return pb.ClaimRunsResponse(header=self._headers.make(), runs=self._claimed_infos(claimed))
@@ -281,17 +284,20 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         target, step, timeout_s = _target(request.agent), request.step, calls.timeout_s(context)
         checks.check_name("step", step)
         await self._log.catch_up(timeout_s)
+        attempts = 0
         for _ in range(limits.INBOX_MESSAGES):
             message = self._read(lambda: self._rows.taken_by(target, step) or self._rows.first_message(target))
             if message is None or message.taker:
                 return pb.TakeMessageResponse(header=self._headers.make(), value=message.value if message else b"")
-            mutations = step_begun_mutation(step, 1, b"", ""), completed_mutation(step, 1, message.value, "")
+            begun = step_begun_mutation(step, attempts + 1, b"", "")
+            ended = completed_mutation(step, attempts + 1, message.value, "")
             actor = calls.actor(context, request.actor)
             command = inbox.TakeMessage(
-                self._log.unix_ms(), target, request.epoch, message.number, step, *mutations, actor
+                self._log.unix_ms(), target, request.epoch, message.number, step, begun, ended, actor, attempts
             )
             if (done := await self._log.submit(command, timeout_s, inbox.MessageResult)).message is not None:
                 return pb.TakeMessageResponse(header=self._headers.make(), value=done.message.value)
+            attempts = done.attempts
         raise Conflict("other steps keep taking the messages of this inbox", reason=Reason.RUN_CONFLICT)
 
     @calls.unary
@@ -351,6 +357,16 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         ]
         await self._log.submit_all(commands, timeout_s, schedules.ScheduleResult)
 
+    async def _known_unix_ms(self, context: Context) -> int:
+        """Return the time from which a timer is counted. A wrong wall clock would make it fire early or late."""
+        if not self._log.knows_time:
+            await self._log.catch_up(calls.timeout_s(context))
+        if not self._log.knows_time:
+            raise Unavailable(
+                "no timer can be set, since the clocks of the nodes disagree; correct them, or start the other nodes"
+            )
+        return self._log.unix_ms()
+
     def _read(self, look: Callable[[], T]) -> T:
         return self._log.read_or_stop(look)
 
@@ -372,6 +388,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             now_unix_ms=self._log.unix_ms(),
             is_paused=self._rows.is_paused,
             replayed=replayed,
+            is_time_unknown=not self._log.knows_time,
         )
 
     def _claimed_infos(self, claimed: Sequence[RunRecord]) -> list[pb.RunInfo]:
@@ -384,6 +401,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     def _info(self, run: RunRecord, texts: Sequence[Text] = ()) -> pb.RunInfo:
         info = pb.RunInfo(has_run_before=run.claims > 1, **{name: getattr(run, name) for name in _COPIED})
+        if run.status is RunStatus.QUEUED and not run.has_timer:  # The clock that has made it due may have been ahead.
+            now = self._log.unix_ms()
+            info.due_unix_ms, info.ready_unix_ms = min(run.due_unix_ms, now), min(run.ready_unix_ms, now)
         self._read(lambda: self._add_related(info, run, texts))
         return info
 
@@ -395,7 +415,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             info.parent.agent, info.parent.id = parent.agent, parent.id
         if run.status is RunStatus.QUEUED and not run.ready_unix_ms:
             first = [each for each in rows.unended(run.target, 1) if each.number != run.number]
-            info.behind = first[0].id if first and run.due_unix_ms <= self._log.unix_ms() else ""
+            info.behind = first[0].id if first and info.due_unix_ms <= self._log.unix_ms() else ""
         for kind, name in rows.waits(run.number)[:_AWAITED_SHOWN] if run.status is RunStatus.WAITING else ():
             if kind is WaitKind.MESSAGE:
                 info.wants_message = True

@@ -138,7 +138,7 @@ class Restored:
         old_cluster_id: cluster of the backup, or empty if unknown.
         has_documents: whether the backup contained documents.
         access: None if it contained no access rules.
-        has_paused_runs: the store has had runs, messages or schedules, and starts no run until they are resumed.
+        holds_runs: whether runs and schedules don't start until they are resumed.
     """
 
     id: RestoreId
@@ -147,7 +147,7 @@ class Restored:
     old_cluster_id: str
     has_documents: bool
     access: RestoredAccess | None = None
-    has_paused_runs: bool = False
+    holds_runs: bool = False
 
 
 def restore(
@@ -274,7 +274,7 @@ def _prepare(
     if restore_id.time_unix_ms:
         _raise_epochs(making / STATE_NAME, restore_id.time_unix_ms)
     with closing(open_sql(making / STATE_NAME, busy_timeout_s=0)) as sql:
-        has_paused_runs = pause_workflows(sql)
+        pause_workflows(sql)
     with closing(Database.open(making / STATE_NAME, checked_bytes=0)) as database:
         old = decode_members(database.members) if database.members is not None else Members.of(())
         if restore_id.group == old.group:
@@ -298,8 +298,9 @@ def _prepare(
             raise StorageError(f"{source} was restored too many times: {applied.outcome}")
         database.checkpoint()
         position, agents = database.position, database.reads.agent_count
+        holds_runs = database.reads.workflows.is_paused
     _begin_journal(making / JOURNAL_NAME, index, term)
-    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access, has_paused_runs)
+    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access, holds_runs)
 
 
 def _raise_epochs(path: Path, time_unix_ms: int) -> None:

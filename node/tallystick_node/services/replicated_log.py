@@ -147,6 +147,11 @@ class ReplicatedLog:
         """Return the cluster's time for the timestamp of a command."""
         return self._time.unix_ms()
 
+    @property
+    def knows_time(self) -> bool:
+        """Whether `unix_ms` is cluster time. Until a majority of the clocks agrees, it is this node's wall clock."""
+        return self._time.is_known
+
     def removal_unix_ms(self) -> int | None:
         """Return the cluster's time for ages, or None while it is too uncertain to remove anything by age."""
         return self._time.removal_unix_ms()

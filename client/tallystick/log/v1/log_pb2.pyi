@@ -2071,6 +2071,7 @@ class ClaimRuns(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    IGNORES_TIME_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2079,6 +2080,7 @@ class ClaimRuns(_message.Message):
     ttl_ms: _builtins.int
     limit: _builtins.int
     actor: _builtins.str
+    ignores_time: _builtins.bool
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2096,10 +2098,11 @@ class ClaimRuns(_message.Message):
         ttl_ms: _builtins.int = ...,
         limit: _builtins.int = ...,
         actor: _builtins.str = ...,
+        ignores_time: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "limit", b"limit", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "limit", b"limit", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2401,12 +2404,14 @@ class TakeMessage(_message.Message):
     BEGUN_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    RETRY_OF_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     number: _builtins.int
     name: _builtins.str
     begun: _builtins.bytes
     ended: _builtins.bytes
     actor: _builtins.str
+    retry_of: _builtins.int
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2419,10 +2424,11 @@ class TakeMessage(_message.Message):
         begun: _builtins.bytes = ...,
         ended: _builtins.bytes = ...,
         actor: _builtins.str = ...,
+        retry_of: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "begun", b"begun", "ended", b"ended", "epoch", b"epoch", "name", b"name", "number", b"number", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "begun", b"begun", "ended", b"ended", "epoch", b"epoch", "name", b"name", "number", b"number", "retry_of", b"retry_of", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

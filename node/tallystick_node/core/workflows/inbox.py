@@ -40,6 +40,7 @@ class TakeMessage:
     Attributes:
         name: of the step. It identifies a retry.
         begun, ended: the mutations of the step. The second one has the message.
+        retry_of: the attempts that the step has had. A worker may have died while it stored a timeout in it.
     """
 
     time_unix_ms: int
@@ -50,6 +51,7 @@ class TakeMessage:
     begun: Mutation
     ended: Mutation
     actor: str = ""
+    retry_of: int = 0
 
     def check(self) -> None:
         check_agent(self.target)
@@ -58,10 +60,11 @@ class TakeMessage:
 
 
 class MessageResult(NamedTuple):
-    """The message; None if the one to take is no longer the first."""
+    """The message; None if the one to take is no longer the first, or if the step has had other `attempts`."""
 
     message: Message | None
     replayed: bool = False
+    attempts: int = 0
 
 
 def send(tables: Tables, command: SendMessage) -> Applied:
@@ -99,11 +102,16 @@ def take(tables: Tables, command: TakeMessage) -> Applied:
     message = rows.first_message(target)
     if message is None or message.number != command.number:
         return Applied(MessageResult(None))
-    if tables.steps.newest(checks.find_log(tables, target), command.name) is not None:
-        raise Conflict(f"step {command.name!r} has begun without a message", reason=Reason.STEP_CONFLICT)
+    step = tables.steps.newest(checks.find_log(tables, target), command.name)
+    if step is not None and step.status.is_completed:
+        raise Conflict(f"step {command.name!r} has ended without a message", reason=Reason.STEP_CONFLICT)
+    if (attempts := 0 if step is None else step.attempt) != command.retry_of:
+        return Applied(MessageResult(None, attempts=attempts))
     name, epoch, actor = command.name, command.epoch, command.actor
-    begun = steps.begin_step(tables, BeginStep(now, target, name, 0, command.begun, epoch=epoch, actor=actor))
-    ending = EndStep(now, target, name, attempt=1, has_failed=False, mutation=command.ended, epoch=epoch, actor=actor)
+    begun = steps.begin_step(tables, BeginStep(now, target, name, attempts, command.begun, epoch=epoch, actor=actor))
+    ending = EndStep(
+        now, target, name, attempts + 1, has_failed=False, mutation=command.ended, epoch=epoch, actor=actor
+    )
     ended = steps.end_step(tables, ending)
     message = message._replace(taker=command.name, taken_unix_ms=now)
     rows.save_message(message)

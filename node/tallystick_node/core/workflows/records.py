@@ -55,7 +55,7 @@ class RunRecord(NamedTuple):
         has_turn: it was claimed and has not ended, so the agent's other runs wait.
         due_unix_ms: its place in the agent's queue. If it has the turn, the time at which it continues, or `NEVER`.
         ready_unix_ms: from then on a worker can claim it. It is 0 while another run or a lease is in the way.
-        is_delayed: it was started for a later time.
+        has_timer: it was started for a later time, or it waits. Other runs are due whatever the clocks say.
         timeout_ms, deadline_unix_ms: its time limit, and the end of that, counted from its first claim; 0 if none.
         holder, claim, epoch: the worker that claimed it last, the key of that request, and the epoch of its lease.
         claims: how often it was claimed.
@@ -82,7 +82,7 @@ class RunRecord(NamedTuple):
     due_unix_ms: int
     parent: int = 0
     schedule: str = ""
-    is_delayed: bool = False
+    has_timer: bool = False
     timeout_ms: int = 0
     status: RunStatus = RunStatus.QUEUED
     cancel: Cancel = Cancel.NONE
@@ -218,6 +218,11 @@ class Work(NamedTuple):
     prefix: str
     agent: str
 
+    def covers(self, run: RunRecord) -> bool:
+        """Return whether the run belongs to one of these agents, for which the worker's rights were checked."""
+        is_own = run.agent == self.agent if self.agent else run.agent.startswith(self.prefix)
+        return is_own and run.namespace == self.namespace
+
 
 class WorkflowTables(Protocol):
     """The tables of workflows. Before `create`, they are empty."""
@@ -265,6 +270,10 @@ class WorkflowTables(Protocol):
         """Return the unended runs of an agent: first the one that has the turn, then the others by due time."""
         ...
 
+    def fruitless_run(self, target: Target) -> RunRecord | None:
+        """Return the running run of an agent if it has been recovered since it last completed a step."""
+        ...
+
     def count_unended(self, target: Target) -> int: ...
 
     def last_due_unix_ms(self, target: Target) -> int:
@@ -276,10 +285,10 @@ class WorkflowTables(Protocol):
         ...
 
     def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        """Return the runs that can be claimed until a time, those that are ready longest first."""
+        """Return the runs that can be claimed, with timers up to a time; those that are ready longest first."""
         ...
 
-    def claimed(self, namespace: str, holder: str, claim: str) -> Sequence[RunRecord]:
+    def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
         """Return the running runs that a request has claimed."""
         ...
 

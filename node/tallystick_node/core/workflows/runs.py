@@ -97,7 +97,8 @@ class StartRun:
 class ClaimRuns:
     """Give a worker up to `limit` runs that are ready, each with its agent's lease. `claim` identifies the request.
 
-    `max_recoveries` has one number for each of the `workflows`.
+    `max_recoveries` has one number for each of the `workflows`. `ignores_time`: the node doesn't know cluster time, so
+    no timer fires and no time limit begins.
     """
 
     time_unix_ms: int
@@ -111,6 +112,12 @@ class ClaimRuns:
     ttl_ms: int
     limit: int
     actor: str = ""
+    ignores_time: bool = False
+
+    @property
+    def until_unix_ms(self) -> int:
+        """The time up to which timers fire."""
+        return NEVER if self.ignores_time else self.time_unix_ms
 
     def check(self) -> None:
         AcquireLease(
@@ -300,12 +307,15 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
         due_unix_ms=command.at_unix_ms if command.at_unix_ms > now else _end_of_queue(tables, target, now),
         parent=command.parent,
         schedule=schedule,
-        is_delayed=command.at_unix_ms > now,
+        has_timer=command.at_unix_ms > now,
         timeout_ms=command.timeout_ms,
     )
-    rows.save_run(run)
+    lease = tables.leases.lease(target)
+    is_next = not rows.unended(target, 1) and (lease is None or not lease.is_held)
+    rows.save_run(run._replace(ready_unix_ms=run.due_unix_ms) if is_next else run)
     _save_text(tables, run, Text.ARGUMENTS, command.arguments, now)
-    _update_queue(tables, target)
+    if not is_next:
+        _update_queue(tables, target)
     if inherited:
         events += _cancel(tables, [run], inherited, now, is_forced=False)
     return _result(tables, run, events)
@@ -313,29 +323,32 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
 
 def claim(tables: Tables, command: ClaimRuns) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
-    if known := rows.claimed(command.namespace, command.holder, command.claim):
+    work = Work(command.namespace, command.workflows, command.prefix, command.agent)
+    if known := rows.claimed(work, command.holder, command.claim):
         for run in known:  # The worker counts the time of its leases from this attempt.
             leases.acquire_lease(tables, AcquireLease(now, run.target, run.holder, command.ttl_ms))
         return Applied(RunsResult(tuple(known), replayed=True))
-    work = Work(command.namespace, command.workflows, command.prefix, command.agent)
     limit = 0 if rows.is_paused else max(0, min(command.limit, limits.LEASES_HELD - tables.leases.held_count))
     events: list[Event] = []
-    ready = rows.ready(work, now, limit)
+    until_unix_ms = command.until_unix_ms
+    ready = rows.ready(work, until_unix_ms, limit)
     for run in ready:
         events += leases.acquire_lease(
             tables, AcquireLease(now, run.target, command.holder, command.ttl_ms, command.actor)
         ).events
         lease, log = tables.leases.lease(run.target), tables.log(run.target)
         assert lease is not None and log is not None  # noqa: S101, PT018 - for the types
-        rows.save_waits(run, ())
+        if run.status is RunStatus.WAITING:
+            rows.save_waits(run, ())
         rows.save_run(
             run._replace(
                 status=RunStatus.RUNNING,
                 has_turn=True,
+                has_timer=False,
                 due_unix_ms=NEVER,
                 ready_unix_ms=0,
                 started_unix_ms=run.started_unix_ms or now,
-                deadline_unix_ms=run.deadline_unix_ms or (run.timeout_ms and now + run.timeout_ms),
+                deadline_unix_ms=run.deadline_unix_ms or (run.timeout_ms and until_unix_ms and now + run.timeout_ms),
                 holder=command.holder,
                 claim=command.claim,
                 epoch=lease.epoch,
@@ -345,9 +358,9 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
                 batch=0,
             )
         )
-    late = [run for run in ready if 0 < run.deadline_unix_ms <= now]
+    late = [run for run in ready if 0 < run.deadline_unix_ms <= until_unix_ms]
     events += _cancel(tables, late, Cancel.TIMEOUT, now, is_forced=False)
-    return Applied(RunsResult(tuple(rows.claimed(command.namespace, command.holder, command.claim))), tuple(events))
+    return Applied(RunsResult(tuple(rows.claimed(work, command.holder, command.claim))), tuple(events))
 
 
 def suspend(tables: Tables, command: SuspendRun) -> Applied:
@@ -367,9 +380,9 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
     if has_new_cancel or NEVER < due_unix_ms <= now or any(_is_over(tables, run.namespace, each) for each in waits):
         run = run._replace(status=RunStatus.QUEUED, due_unix_ms=now)
     else:
-        run = run._replace(status=RunStatus.WAITING, due_unix_ms=due_unix_ms)
+        run = run._replace(status=RunStatus.WAITING, due_unix_ms=due_unix_ms, has_timer=True)
         tables.workflows.save_waits(run, waits)
-    tables.workflows.save_run(run)
+    tables.workflows.save_run(run._replace(ready_unix_ms=run.due_unix_ms))  # It has the turn, and its lease ends now.
     return _result(tables, run, _release(tables, run, now, command.actor))
 
 
@@ -422,7 +435,7 @@ def retry(tables: Tables, command: RetryRun) -> Applied:
     _check_queue_has_room(tables, run.target)
     due_unix_ms = _end_of_queue(tables, run.target, now)
     run = run._replace(status=RunStatus.QUEUED, due_unix_ms=due_unix_ms, ended_unix_ms=0, deadline_unix_ms=0)
-    tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, is_delayed=False))
+    tables.workflows.save_run(run._replace(retries=run.retries + 1, fruitless=0, has_timer=False))
     _update_queue(tables, run.target)
     has_later_writes = log is not None and log.seq > run.last_seq
     return Applied(RunsResult((find_run(tables, run.target, run.id),), has_later_writes=has_later_writes))
@@ -478,9 +491,8 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
 
 def note_progress(tables: Tables, target: Target) -> None:
     """Count the recoveries of an agent's running run from 0 again, since it has completed a step."""
-    for run in tables.workflows.unended(target, 1):
-        if run.fruitless and run.status is RunStatus.RUNNING:
-            tables.workflows.save_run(run._replace(fruitless=0))
+    if (run := tables.workflows.fruitless_run(target)) is not None:
+        tables.workflows.save_run(run._replace(fruitless=0))
 
 
 def wake(tables: Tables, namespace: str, wait: Wait, now: int) -> None:
@@ -587,7 +599,7 @@ def _save_text(tables: Tables, run: RunRecord, which: Text, text: bytes, now: in
 
 def _due_runs(tables: Tables, target: Target, now: int) -> list[RunRecord]:
     unended = tables.workflows.unended(target, limits.QUEUED_RUNS)
-    return [run for run in unended if run.has_turn or not run.is_delayed or run.due_unix_ms <= now]
+    return [run for run in unended if run.has_turn or not run.has_timer or run.due_unix_ms <= now]
 
 
 def _end_of_queue(tables: Tables, target: Target, now: int) -> int:
@@ -619,7 +631,7 @@ def _update_queue(tables: Tables, target: Target) -> None:
 
 def _make_due(tables: Tables, run: RunRecord, now: int) -> None:
     tables.workflows.save_waits(run, ())
-    tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now))
+    tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now, has_timer=False))
     _update_queue(tables, run.target)
 
 
@@ -713,7 +725,8 @@ def _cancel_children(tables: Tables, now: int) -> list[Event]:
 
 def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: int, actor: str) -> list[Event]:
     rows, log = tables.workflows, tables.log(run.target)
-    rows.save_waits(run, ())
+    if run.status is RunStatus.WAITING:
+        rows.save_waits(run, ())
     rows.save_run(
         run._replace(status=status, has_turn=False, ready_unix_ms=0, ended_unix_ms=now, last_seq=log.seq if log else 0)
     )

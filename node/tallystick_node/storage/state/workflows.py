@@ -30,7 +30,7 @@ from tallystick_node.core.workflows.records import (
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
 
 WORKFLOWS_FORMAT: Final = 5
 
@@ -43,7 +43,7 @@ WORKFLOW_TABLES: Final = (
         number INTEGER PRIMARY KEY,
         namespace TEXT NOT NULL, agent TEXT NOT NULL, id TEXT NOT NULL, workflow TEXT NOT NULL, token TEXT NOT NULL,
         fingerprint BLOB NOT NULL, actor TEXT NOT NULL, created_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
-        parent INTEGER NOT NULL, schedule TEXT NOT NULL, is_delayed INTEGER NOT NULL, timeout_ms INTEGER NOT NULL,
+        parent INTEGER NOT NULL, schedule TEXT NOT NULL, has_timer INTEGER NOT NULL, timeout_ms INTEGER NOT NULL,
         status INTEGER NOT NULL, cancel INTEGER NOT NULL, has_turn INTEGER NOT NULL, ready_unix_ms INTEGER NOT NULL,
         started_unix_ms INTEGER NOT NULL, deadline_unix_ms INTEGER NOT NULL, ended_unix_ms INTEGER NOT NULL,
         holder TEXT NOT NULL, claim TEXT NOT NULL, epoch INTEGER NOT NULL, max_recoveries INTEGER NOT NULL,
@@ -57,8 +57,9 @@ WORKFLOW_TABLES: Final = (
     "CREATE INDEX runs_by_status ON runs (status, namespace, number)",
     "CREATE INDEX runs_by_arguments ON runs (namespace, agent, fingerprint, number)",
     "CREATE INDEX runs_in_queue ON runs (namespace, agent, has_turn DESC, due_unix_ms, number) WHERE status < 4",
-    "CREATE INDEX runs_ready ON runs (namespace, workflow, ready_unix_ms, number, agent) WHERE ready_unix_ms > 0",
-    "CREATE INDEX runs_ready_by_agent ON runs (namespace, agent) WHERE ready_unix_ms > 0",
+    """CREATE INDEX runs_ready ON runs (namespace, workflow, has_timer, ready_unix_ms, number, agent)
+        WHERE ready_unix_ms > 0""",
+    "CREATE INDEX runs_ready_by_agent ON runs (namespace, has_timer, agent) WHERE ready_unix_ms > 0",
     "CREATE INDEX runs_by_holder ON runs (holder, claim) WHERE status = 2",
     "CREATE INDEX runs_by_parent ON runs (parent) WHERE status < 4 AND parent > 0",
     "CREATE INDEX runs_ended ON runs (ended_unix_ms) WHERE status >= 4",
@@ -94,15 +95,16 @@ WORKFLOW_TABLES: Final = (
         parent INTEGER PRIMARY KEY, why INTEGER NOT NULL, is_forced INTEGER NOT NULL,
         after_number INTEGER NOT NULL, upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
     """CREATE TABLE payload_releases (
-        namespace TEXT NOT NULL, agent TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, sum INTEGER NOT NULL,
-        PRIMARY KEY (namespace, agent, time_unix_ms)) STRICT, WITHOUT ROWID""",
+        namespace TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, agent TEXT NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (namespace, time_unix_ms, agent)) STRICT, WITHOUT ROWID""",
 )
 
 _OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
-_OF_AGENTS: Final = ("runs", "messages", "schedules", "payload_releases")
+_OF_AGENTS: Final = ("runs", "messages", "schedules")
 _AGENT: Final = "namespace = ? AND agent = ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
 _OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
+_DECODED_KEPT: Final = 256
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
@@ -114,16 +116,23 @@ class _Counters(NamedTuple):
 
 
 class _Timed(NamedTuple):
-    """A table whose rows become due: the column of that time, and the table as it is read by time and by agent."""
+    """Rows that become due: the column of that time, their condition, and their table by time and by agent."""
 
     time: str
+    which: str
     by_time: str
     by_agent: str
 
 
-_READY_RUNS: Final = _Timed("ready_unix_ms", "runs INDEXED BY runs_ready", "runs INDEXED BY runs_ready_by_agent")
+_QUEUED_RUNS: Final = _Timed(
+    "ready_unix_ms",
+    "ready_unix_ms > 0 AND has_timer = 0",
+    "runs INDEXED BY runs_ready",
+    "runs INDEXED BY runs_ready_by_agent",
+)
+_TIMED_RUNS: Final = _QUEUED_RUNS._replace(which="ready_unix_ms > 0 AND has_timer = 1")
 _DUE_SCHEDULES: Final = _Timed(
-    "due_unix_ms", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
+    "due_unix_ms", "1", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
 )
 
 
@@ -152,6 +161,7 @@ class SqlWorkflowTables:
         self._flush = flush
         self._counters = _Counters()
         self._changes: list[bytes] = []
+        self._decoded: dict[Row, RunRecord] = {}
         self._changed_agents: dict[Target, None] | None = {}
         self.exist = self.may_have_pending_cancels = False
 
@@ -221,49 +231,56 @@ class SqlWorkflowTables:
     def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
         return self._runs(f"{_IN_QUEUE} ORDER BY has_turn DESC, due_unix_ms, number LIMIT ?", *target[:2], limit)
 
+    def fruitless_run(self, target: Target) -> RunRecord | None:
+        return self._run(f"{_IN_QUEUE} AND has_turn = 1 AND status = 2 AND fruitless > 0", *target[:2])
+
     def count_unended(self, target: Target) -> int:
         return self._number(f"SELECT count(*) FROM runs {_IN_QUEUE}", *target[:2])
 
     def last_due_unix_ms(self, target: Target) -> int:
-        which = f"{_IN_QUEUE} AND has_turn = 0 AND is_delayed = 0"
+        which = f"{_IN_QUEUE} AND has_turn = 0 AND has_timer = 0"
         return self._number(f"SELECT due_unix_ms FROM runs {which} ORDER BY due_unix_ms DESC LIMIT 1", *target[:2])
 
     def ready_of(self, target: Target) -> RunRecord | None:
-        return self._run(f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND ready_unix_ms > 0", *target[:2])
+        return self._run(
+            f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND has_timer IN (0, 1) AND ready_unix_ms > 0", *target[:2]
+        )
 
     def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        due = self._due(_READY_RUNS, work, until_unix_ms, limit)
-        return [run for _, number in due for run in self._runs("WHERE number = ?", number)]
+        due = self._due(_QUEUED_RUNS, work, MAX_INTEGER, limit) + self._due(_TIMED_RUNS, work, until_unix_ms, limit)
+        return [run for _, number in sorted(due)[:limit] for run in self._runs("WHERE number = ?", number)]
 
     def first_due(self, work: Work, now_unix_ms: int) -> tuple[int, int] | None:
-        """Return the time and the number of the run or schedule that a worker can claim first.
+        """Return the time and the number of a run or schedule that a worker can claim, now or else next.
 
-        A time after `now_unix_ms` may belong to an agent without the worker's prefix, so it only says when to look
-        again. Finding the worker's own could mean passing all sleeping runs of other agents.
+        The time of a run without a timer is 0. A time after `now_unix_ms` may belong to an agent without the worker's
+        prefix, so it only says when to look again. Finding the worker's own could mean passing all sleeping runs.
         """
-        kinds = (_READY_RUNS, _DUE_SCHEDULES)
+        for _, number in self._due(_QUEUED_RUNS, work, MAX_INTEGER, 1):
+            return 0, number
+        kinds = (_TIMED_RUNS, _DUE_SCHEDULES)
         if work.agent or not work.prefix:
             return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
         if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
             return min(due)
         later = [
             row
-            for time, by_time, _ in (kinds if self.exist else ())
+            for time, which, by_time, _ in (kinds if self.exist else ())
             for workflow in work.workflows
             for row in self._sql.rows(
                 f"SELECT {time}, number FROM {by_time} WHERE namespace = ? AND workflow = ? AND {time} > ?"
-                f" AND {time} > 0 ORDER BY {time} LIMIT 1",
+                f" AND {which} ORDER BY {time} LIMIT 1",
                 (work.namespace, workflow, now_unix_ms),
             )
         ]
         return min([(time, number) for time, number in later], default=None)
 
-    def claimed(self, namespace: str, holder: str, claim: str) -> Sequence[RunRecord]:
-        return self._runs(f"{_OF_HOLDER} AND claim = ? AND namespace = ? ORDER BY number", holder, claim, namespace)
+    def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
+        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND claim = ? ORDER BY number", holder, claim)))
 
-    def cancelled_of(self, holder: str) -> Sequence[RunRecord]:
+    def cancelled_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
         """Return the runs that a worker executes and that are to be cancelled."""
-        return self._runs(f"{_OF_HOLDER} AND cancel > 0 ORDER BY number", holder)
+        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND cancel > 0 ORDER BY number", holder)))
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
@@ -318,13 +335,9 @@ class SqlWorkflowTables:
         ]
         return matching, seen[limit - 1].number if len(seen) > limit else 0
 
-    def count_unended_by_status(self) -> dict[RunStatus, int]:
-        """Count the unended runs of all namespaces."""
-        query = "SELECT status, count(*) FROM runs INDEXED BY runs_by_status WHERE status < 4 GROUP BY status"
-        return {RunStatus(status): count for status, count in self._sql.rows(query)} if self.exist else {}
-
     def save_run(self, run: RunRecord) -> None:
-        self._put("runs", tuple([int(each) if isinstance(each, int) else each for each in run]))
+        row = [int(each) if isinstance(each, int) else each for each in run]
+        self._remember((*row, self._put("runs", row)), run)
         self._note(run.target)
 
     def remove_run(self, run: RunRecord) -> None:
@@ -346,9 +359,12 @@ class SqlWorkflowTables:
         return unended
 
     def add_release(self, target: Target, time_unix_ms: int) -> None:
-        uncollected = "SELECT 1 FROM payloads WHERE refs = 0 AND namespace = ?1 AND touched_unix_ms = time_unix_ms"
-        self._delete("payload_releases", f"namespace = ?1 AND agent = ?2 AND NOT EXISTS ({uncollected})", *target[:2])
-        self._put("payload_releases", (*target[:2], time_unix_ms))
+        # These rows outlive their agent, which can be erased after its deletion. They go once their payloads have.
+        oldest = "SELECT coalesce(min(touched_unix_ms), ?2) FROM payloads WHERE refs = 0 AND namespace = ?1"
+        self._delete(
+            "payload_releases", f"namespace = ?1 AND time_unix_ms < ({oldest})", target.namespace, time_unix_ms
+        )
+        self._put("payload_releases", (target.namespace, time_unix_ms, target.agent))
 
     def text(self, number: int, which: Text) -> bytes:
         rows = self._select("run_texts", "WHERE run = ? AND which = ?", number, int(which))
@@ -466,13 +482,13 @@ class SqlWorkflowTables:
         time, first = kind.time, work.agent or work.prefix
         end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
         due = self._sql.each(
-            f"SELECT {time}, number, agent FROM {kind.by_time} WHERE namespace = ? AND workflow = ? AND {time} > 0"
+            f"SELECT {time}, number, agent FROM {kind.by_time} WHERE namespace = ? AND workflow = ? AND {kind.which}"
             f" AND {time} <= ? ORDER BY {time}, number",
             (work.namespace, workflow, until_unix_ms),
         )
         own = self._sql.each(
             f"SELECT {time}, number, workflow FROM {kind.by_agent} WHERE namespace = ? AND agent >= ? AND agent < ?"
-            f" AND {time} > 0",
+            f" AND {kind.which}",
             (work.namespace, first, end),
         )
         by_time, by_agent = list[tuple[int, int]](), list[tuple[int, int]]()
@@ -489,15 +505,25 @@ class SqlWorkflowTables:
         return by_time
 
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
-        return [
-            run._replace(
-                status=RunStatus(run.status),
-                cancel=Cancel(run.cancel),
-                is_delayed=bool(run.is_delayed),
-                has_turn=bool(run.has_turn),
-            )
-            for run in map(RunRecord._make, self._select("runs", which, *values))
-        ]
+        found = []
+        for row in self._sql.rows(f"SELECT * FROM runs {which}", values) if self.exist else ():
+            if (run := self._decoded.get(row)) is None:
+                run = RunRecord._make(_checked(self._sql, "runs", row))
+                run = run._replace(
+                    status=RunStatus(run.status),
+                    cancel=Cancel(run.cancel),
+                    has_timer=bool(run.has_timer),
+                    has_turn=bool(run.has_turn),
+                )
+                self._remember(row, run)
+            found.append(run)
+        return found
+
+    def _remember(self, row: Row, run: RunRecord) -> None:
+        """A command reads the same row many times. The key is the whole row, so damage is still noticed."""
+        if len(self._decoded) >= _DECODED_KEPT:
+            self._decoded.clear()
+        self._decoded[row] = run
 
     def _run(self, which: str, *values: Value) -> RunRecord | None:
         return next(iter(self._runs(which, *values)), None)
@@ -517,10 +543,12 @@ class SqlWorkflowTables:
         row = self._sql.row(query, values) if self.exist else None
         return 0 if row is None else int(row[0])
 
-    def _put(self, table: str, row: Sequence[Value]) -> None:
+    def _put(self, table: str, row: Sequence[Value]) -> int:
+        """Store a row, and return its checksum."""
         total = row_sum(*_portable(row))
         self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
         self._changes.append(b"+%b %d" % (table.encode(), total))
+        return total
 
     def _delete(self, table: str, which: str, *values: Value) -> None:
         self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
@@ -533,24 +561,19 @@ class SqlWorkflowTables:
                 self._changed_agents = None
 
 
-def pause_workflows(sql: SqliteConnection) -> bool:
-    """Keep the runs and schedules of a restored database from starting. They may have finished long ago.
-
-    Returns:
-        whether the database has the tables of workflows.
-    """
+def pause_workflows(sql: SqliteConnection) -> None:
+    """Keep the runs and schedules of a restored database from starting. They may have finished long ago."""
     tables = SqlWorkflowTables(sql, lambda: None)
     tables.reset()
     if tables.exist:
         tables.set_paused(is_paused=True)
-    return tables.exist
 
 
 def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    for table in ("workflows", "pending_cancels", *_OF_AGENTS, *_OF_RUNS):
+    for table in ("workflows", "pending_cancels", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 _checked(sql, table, row)

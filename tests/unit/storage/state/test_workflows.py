@@ -186,7 +186,6 @@ def test_repeated_requests_of_a_worker_change_nothing(store):
     store.all([start("a"), start("b"), start("a", "next")])
     (run,) = store.do(claim()).runs
     assert store.do(claim()).runs == (run,)
-    assert store.do(replace(claim(), namespace="other")).runs == ()
     suspend = runs.SuspendRun(NOW, run.target, run.number, run.epoch, wake_unix_ms=NOW)
     store.do(suspend)
     again = store.claim()
@@ -194,6 +193,34 @@ def test_repeated_requests_of_a_worker_change_nothing(store):
     store.do(end(again))
     following = store.claim()
     assert store.do(end(again)).replayed and store.now(following).status is RunStatus.RUNNING
+
+
+@pytest.mark.parametrize("work", [("other", "", ""), ("demo", "b", ""), ("demo", "", "a")])
+def test_the_name_of_another_worker_gives_no_runs_beyond_the_own_agents(store, work):
+    namespace, prefix, agent = work
+    store.all([start("a/1"), claim(), runs.CancelRun(NOW, target("a/1"), "r")])
+    assert store.do(replace(claim(prefix, agent), namespace=namespace)).runs == ()
+    assert store.rows.cancelled_of(Work(namespace, ["w"], prefix, agent), "worker") == []
+
+
+def test_a_run_without_a_timer_is_due_although_the_clock_has_gone_back(store):
+    store.all([start("a"), start("a", "second"), start("later", at_unix_ms=NOW + 1)])
+    run = store.claim(now=1000)
+    store.do(runs.SuspendRun(NOW, run.target, run.number, run.epoch, LATER, wants_message=True))
+    assert store.do(claim(now=1000)).runs == ()
+    store.do(inbox.SendMessage(NOW, target(), "k", b"1"))
+    assert store.rows.first_due(Work("demo", ["w"], "", ""), 1000) == (0, run.number)
+    store.do(end(store.claim(now=1000)))
+    assert store.claim(now=1000).id == "second"
+
+
+def test_a_claim_without_cluster_time_fires_no_timer_and_begins_no_time_limit(store):
+    store.all([start("later", at_unix_ms=NOW + 1), start("begun", timeout_ms=5), start("new", timeout_ms=5)])
+    begun = store.claim("begun")
+    store.do(ExpireLease(NOW, begun.target, begun.epoch, 0))
+    claimed = store.do(replace(claim(now=LATER, limit=9), ignores_time=True)).runs
+    found = [(run.agent, run.deadline_unix_ms, run.cancel) for run in claimed]
+    assert found == [("begun", NOW + 5, Cancel.NONE), ("new", 0, Cancel.NONE)]
 
 
 def test_a_schedule_fires_although_a_client_has_taken_the_id_of_its_run(store):
@@ -307,7 +334,7 @@ def test_the_work_for_a_run_does_not_grow_with_the_number_of_runs(store, others,
         store.rows.due_schedules(work, NOW, 1)
         store.start(f"y/new{count}")
         run = store.claim("", prefix=prefix)
-        store.rows.cancelled_of("worker")
+        store.rows.cancelled_of(work, "worker")
         store.all([runs.CancelRun(NOW, run.target, run.id), end(run), runs.RemoveEndedRuns(NOW, NOW, NOW)])
         store.database._sql._connection.set_progress_handler(None, 0)
         return len(done)

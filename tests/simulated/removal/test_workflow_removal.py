@@ -1,0 +1,218 @@
+"""Deletion, erasure, retention, payload collection, forks and copies cover runs, inboxes and schedules."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+import tallystick
+from tallystick import Compacted, NotFound, RetentionPolicy, RunCancelled, ops
+from tallystick.runs.large_results import INLINE_BYTES
+from tests.simulated.harness.removal import GRACE_S, events, kinds, names, play, seqs, tables_with
+from tests.simulated.removal.test_erase import SECRET, nodes_with, payload_ids, without_secure_delete
+from tests.simulated.removal.test_erase import play as play_without_collection
+from tests.simulated.workflows.harness import has_status, note, output_of
+
+__all__ = ["without_secure_delete"]
+
+
+def large(text):
+    return f"{text} " * (INLINE_BYTES // len(text) + 1)
+
+
+@tallystick.workflow
+async def echo(agent, text, result=""):
+    await tallystick.emit(text[:100])
+    tallystick.usage(**{text[:20]: 1})
+    return [await agent.receive(timeout_s=0), result and large(result)]
+
+
+@tallystick.workflow
+async def asking(agent, text):
+    return await agent.ask(text)
+
+
+async def plant(client, agent):
+    """Put the secret into every place that a run, a message or a schedule has. The payloads are the last writes."""
+    await agent.send(f"{SECRET} taken", key=f"{SECRET} key")
+    async with client.worker(echo, asking):
+        await (await agent.start(echo, SECRET, f"{SECRET} result", id=f"{SECRET} id")).result()
+        await has_status(await agent.start(asking, SECRET), "waiting")
+    await agent.send(f"{SECRET} left")
+    for text in ("first", "second", "third"):
+        await agent.schedule(SECRET, echo, large(f"{SECRET} {text}"), cron="@yearly")
+        await asyncio.sleep(0.1)
+    await agent.start(echo, large(f"{SECRET} queued"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["existing", "deleted"])
+def test_an_erasure_leaves_nothing_of_runs_messages_and_schedules(is_deleted):
+    async def scenario(cluster, client):
+        agent, other = client.agent("a"), client.agent("b")
+        kept = await other.start(echo, large("of another agent"), at=3600)
+        before = await payload_ids(client)
+        await plant(client, agent)
+        assert nodes_with(cluster) == ["a", "b", "c"] and len(await payload_ids(client)) == 6
+        if is_deleted:
+            await agent.delete()
+        assert (await agent.erase()).is_complete
+        assert (nodes_with(cluster), await payload_ids(client)) == ([], before)
+        assert [run.id async for run in client.runs()] == [kept.id]
+
+    play_without_collection(scenario)
+
+
+def test_an_erasure_removes_the_payloads_of_runs_that_were_removed_before():
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        await (await agent.start(echo, large(SECRET))).cancel()
+        await cluster.sleep(30)
+        assert [run async for run in client.runs()] == [] and await payload_ids(client)
+        await agent.erase()
+        assert (nodes_with(cluster), await payload_ids(client)) == ([], set())
+
+    play_without_collection(scenario, nodes=1, runs_kept_s=10)
+
+
+@pytest.mark.parametrize("how", ["alone", "by prefix", "in a transaction"])
+def test_a_deletion_takes_runs_messages_and_schedules_with_it(how):
+    async def scenario(cluster, client):
+        agent = client.agent("team/a")
+        await agent.send(SECRET)
+        await agent.schedule("yearly", echo, SECRET, cron="@yearly")
+        run = await agent.start(echo, large(SECRET), id="first")
+        waiting = asyncio.create_task(run.result())
+        await cluster.sleep(0.1)
+        if how == "alone":
+            await agent.delete()
+        elif how == "by prefix":
+            await client.team("team/").delete()
+        else:
+            async with client.transaction() as transaction:
+                transaction.agent("team/a").delete()
+        with pytest.raises(NotFound):
+            await asyncio.wait_for(waiting, 1)
+        await cluster.sleep(3 * GRACE_S)
+        assert (await tables_with(cluster, SECRET), await payload_ids(client)) == (set(), set())
+        async with client.worker(echo):
+            assert await (await agent.start(echo, "new", id="first")).result() == [None, ""]
+
+    play(scenario)
+
+
+def test_payloads_stay_as_long_as_their_run_and_output_goes_first():
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        await agent.send(SECRET, key="k")
+        run = await agent.start(echo, large("argument"), "result")
+        await retain(client, agent)
+        await cluster.sleep(3 * GRACE_S)
+        async with client.worker(echo):
+            await run.result()
+        await retain(client, agent)
+        await cluster.sleep(15)
+        assert [kind for kind, _ in await output_of(run)] == ["value", "end"]
+        await cluster.sleep(10)
+        assert "run_output" not in await tables_with(cluster, "argument")
+        assert await run.result() == [SECRET, large("result")]
+        await cluster.sleep(60 + 3 * GRACE_S)
+        with pytest.raises(NotFound):
+            await run.info()
+        await retain(client, agent)
+        assert (await tables_with(cluster, SECRET), await payload_ids(client)) == (set(), set())
+
+    play(scenario, runs_kept_s=60, run_output_kept_s=20)
+
+
+async def retain(client, agent):
+    """Append twice, and remove all earlier mutations that nothing holds."""
+    for _ in range(2):
+        await agent.append(ops.increment("/n"))
+    await client.retention.set(RetentionPolicy(max_mutations=1))
+    assert not any([done.failure async for done in client.retention.run()])
+
+
+@tallystick.workflow
+async def reading(agent):
+    seen = (await agent.get_state())["n"]
+    await note("read")
+    if await agent.receive() == "fail":
+        raise ValueError
+    return seen
+
+
+def test_only_an_unended_run_holds_retention_back():
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        for _ in range(3):
+            await agent.append(ops.increment("/n"))
+        async with client.worker(reading):
+            run = await agent.start(reading)
+            await has_status(run, "waiting")
+            await client.retention.set(RetentionPolicy(max_mutations=1))
+            (planned,) = [each async for each in client.retention.plan()]
+            assert f"run {run.id}" in repr(planned)
+            await retain(client, agent)
+            assert (await seqs(agent))[0] == 4
+            await agent.send("end")
+            assert await run.result() == 3
+        await retain(client, agent)
+        assert (len(await seqs(agent)), [step async for step in agent.steps.list()]) == (1, [])
+
+    play(scenario)
+
+
+def test_a_failed_run_keeps_its_steps_and_is_not_retried_without_the_state_that_it_read():
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        await agent.append(ops.increment("/n"))
+        await agent.send("fail")
+        async with client.worker(reading):
+            run = await agent.start(reading)
+            await has_status(run, "failed")
+        await retain(client, agent)
+        assert len(await seqs(agent)) == 1 and any(["note" in step.name async for step in agent.steps.list()])
+        with pytest.raises(Compacted, match="Start a new run"):
+            await run.retry()
+
+    play(scenario)
+
+
+def test_a_fork_or_copy_gets_no_runs_messages_schedules_or_their_payloads():
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        await agent.send("message")
+        await agent.schedule("yearly", echo, "x", cron="@yearly")
+        run = await agent.start(echo, large("argument"), at=3600)
+        await (await agent.fork("other")).delete_branch()
+        await agent.copy_to("copy")
+        assert (
+            [each.agent async for each in client.runs()] == [each.agent async for each in client.schedules()] == ["a"]
+        )
+        assert await client.agent("copy").run(echo, "x") == [None, ""]
+        assert await run.status() == "queued"
+        await agent.delete()
+        await cluster.sleep(3 * GRACE_S)
+        assert (await names(client), await payload_ids(client)) == (["copy"], set())
+
+    play(scenario)
+
+
+def test_watches_see_only_the_known_kinds_of_events():
+    async def scenario(cluster, client):
+        live = asyncio.create_task(events(client))
+        run = await client.agent("a").start(asking, "Why?")
+        async with client.worker(asking):
+            await cluster.sleep(0.5)
+            await run.cancel()
+            with contextlib.suppress(RunCancelled):
+                await run.result()
+        await client.agent("a").send("the last event is one of workflows")
+        assert set(kinds(await live)) == {"Mutation", "Lease", "Deleted"}
+        await cluster.restart("a")
+        assert set(kinds(await events(client))) == {"Mutation", "Lease", "Deleted"}
+
+    play(scenario)
