@@ -124,7 +124,7 @@ def test_a_step_that_was_begun_by_a_dead_worker_takes_a_message():
         for _ in range(2):
             taken = await calls.write(lambda node: node.workflows.TakeMessage, take, key="", timeout_s=None)
             assert taken.value == b"1"
-        assert [(step.attempt, step.is_completed) async for step in agent.steps.list()] == [(2, True)]
+        assert [(step.attempt, step.status.name) async for step in agent.steps.list()] == [(2, "COMPLETED")]
 
     play(scenario)
 

@@ -5,7 +5,7 @@ Commands, which pass through their encoding: `append AGENT [COUNT]`; `checkpoint
 allows a missing agent and `+` appends; `uncheckpoint AGENT NAME ...`; `compact AGENT SEQ [archive=NAME]`;
 `copy AGENT NAME`; `access DOCUMENT EXPECTED`; `erase AGENT`, whose questions are `q/AGENT/*`; `drop AGENT` deletes one
 agent. Options: `key=K`, `seq=N`, `epoch=E`, `branch=B`, `missing=ok`, and
-`rules=POSITION`, against which it was checked. `show AGENT` prints a log.
+`rules=POSITION`, against which it was checked. `show AGENT` prints a log. `script_workflows.py` has more commands.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from tallystick_node.encoding.fingerprints import with_key
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.queries import AtSeq, Head
 from tallystick_node.storage.state.verify import verify
+from tests.unit.core import script_workflows
 from tests.unit.storage.state.helpers import START_MS, append, apply_each, checkpoint, target
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "core" / "database").glob("*.txt"))
@@ -63,6 +64,8 @@ def run_block(database, block):
 def run_line(database, verb, *all_words):
     options = dict(word.split("=") for word in all_words if "=" in word)
     words = [word for word in all_words if "=" not in word]
+    if verb in script_workflows.VERBS:
+        return script_workflows.run_line(database, verb, words, options)
     if verb == "show":
         return show(database, target(words[0], options.get("branch", "main")))
     asked = command_of(database, verb, words, options)

@@ -16,11 +16,14 @@ from tallystick_node.core.workflows import inbox, output, runs, schedules
 from tallystick_node.core.workflows.records import Cancel, OutputEvent, OutputKind, RunStatus, Work
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
+from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
 from tallystick_node.storage.state import workflows
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.sql_schema import FORMAT
 from tallystick_node.storage.state.verify import verify
+from tests.cluster.harness.planted import files_with
+from tests.unit.storage.encryption.database_helpers import BOTH, PLANTED
 from tests.unit.storage.state.helpers import START_MS, append, delete_agent, set_op, target
 
 NOW = START_MS
@@ -125,6 +128,18 @@ def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
         sql.execute("PRAGMA max_page_count = 100000")
         assert full.all(commands) == store.all(commands)
         assert full.database.digest == store.database.digest
+
+
+@pytest.mark.parametrize("copy", [Database.export, Database.rewrite], ids=["snapshot", "compaction"])
+@pytest.mark.parametrize("keys", [None, BOTH], ids=["plain", "encrypted"])
+def test_a_copy_of_the_file_has_the_runs_and_is_encrypted_like_it(tmp_path, copy, keys):
+    with encrypted_databases(tmp_path, keys):
+        with closing(Store(tmp_path / "state.db")) as store:
+            store.all([start(run_id=PLANTED), inbox.SendMessage(NOW, target(), PLANTED, b"1"), schedule("a", LATER)])
+            copy(store.database, tmp_path / "copy.db")
+            assert bool(files_with(PLANTED, tmp_path)) == (keys is None)
+        with closing(Store(tmp_path / "copy.db")) as store:
+            assert (store.claim().id, store.rows.first_message(target()).key) == (PLANTED, PLANTED)
 
 
 def test_checksums_do_not_depend_on_which_characters_python_knows(store, monkeypatch):
