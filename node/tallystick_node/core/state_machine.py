@@ -155,6 +155,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(runs.SuspendRun, runs.suspend, Since.WORKFLOWS),
         _command(runs.EndRun, runs.end, Since.WORKFLOWS),
         _command(runs.CancelRun, runs.cancel, Since.WORKFLOWS),
+        _command(runs.PassOnCancels, runs.pass_on_cancels, Since.WORKFLOWS),
         _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),
         _command(runs.ResumeRuns, runs.resume, Since.WORKFLOWS),
         _command(runs.RemoveEndedRuns, runs.remove_ended, Since.WORKFLOWS),
@@ -329,6 +330,10 @@ class Tables(Protocol):
 
     @property
     def workflows(self) -> WorkflowTables: ...
+
+    def save_record(self, log: LogRecord) -> None:
+        """Change the record of a log that has no new mutation."""
+        ...
 
     def add_event(self, event: PlainEvent) -> None:
         """Add an event that belongs to no log, at the next position."""
