@@ -58,6 +58,8 @@ class HolderLocks:
                 self._file = LockFile(self._folder / HOLDERS_NAME)
             except OSError as error:
                 raise refused(self._folder, f"{self._folder} cannot be used: {error.strerror}") from error
+        if not self._file.close.alive:  # Its number may be that of another file by now.
+            raise OSError("the file of the holders is closed")
         return self._file.fd
 
 

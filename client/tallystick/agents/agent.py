@@ -1022,7 +1022,8 @@ class Agent:
         Args:
             question: a text, or other JSON.
             id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
-                The question then ends with `Client.withdraw`, or with its agent.
+                The question then ends with `Client.withdraw`, or with its agent. It outlives its run, also a cancelled
+                one, and a later run that uses the id gets its answer.
             response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
             timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
                 timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.
@@ -1125,7 +1126,7 @@ class Agent:
         """In a workflow of this agent, take the oldest message of its inbox. Each message is taken once.
 
         Example:
-            while message := await agent.receive(timeout_s=0):
+            while (message := await agent.receive(timeout_s=0)) is not None:
                 await agent.append(ops.append("/messages", message))
 
         Args:
@@ -1136,20 +1137,35 @@ class Agent:
         """
         return await self._execution("receive").receive(timeout_s)
 
-    async def sleep(self, until: datetime | Duration, /) -> None:
+    async def sleep(self, until: datetime | Duration, /, *, key: str = "") -> None:
         """In a workflow of this agent, wait for a `timedelta`, for some seconds, or until a time with a time zone.
 
         The time is stored, so a restart doesn't change it. A run that sleeps for long holds no worker.
+
+        Args:
+            key: tells this call from the sleeps of parallel threads or tasks, as in `random_id`.
         """
-        await self._execution("sleep").sleep(until)
+        await self._execution("sleep").sleep(until, key)
 
-    async def now(self) -> datetime:
-        """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time."""
-        return to_time(await self._execution("now").recorded_now())
+    async def now(self, *, key: str = "") -> datetime:
+        """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.
 
-    async def random_id(self) -> str:
-        """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones."""
-        return await self._execution("random_id").random_id()
+        Args:
+            key: tells this call from those of parallel threads or tasks, as in `random_id`.
+        """
+        return to_time(await self._execution("now").recorded_now(key))
+
+    async def random_id(self, *, key: str = "") -> str:
+        """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones.
+
+        Args:
+            key: tells this call from others, which are otherwise known by their order. Parallel threads need one each,
+                and so do parallel tasks that use `asyncio.sleep` or `asyncio.to_thread` between their calls.
+
+        Raises:
+            Invalid: such a thread or task has made an equal call at about the same time.
+        """
+        return await self._execution("random_id").random_id(key)
 
     async def schedule(
         self,

@@ -60,7 +60,7 @@ class LargeResults:
         """Return the text of an error without secrets."""
         return text if self.guard is None else self.guard.redaction.text(text)
 
-    async def store(self, result: JSONLike, timeout_s: float | None) -> bytes:
+    async def store(self, result: JSONLike, timeout_s: float | None, what: str = "the result") -> bytes:
         """Store a result if it is large, and return the JSON text for the log.
 
         Raises:
@@ -71,7 +71,7 @@ class LargeResults:
             return text
         if len(text) > RESULT_BYTES:
             raise Invalid(
-                f"the result has {len(text)} bytes; the limit is {RESULT_BYTES}",
+                f"{what} has {len(text)} bytes; the limit is {RESULT_BYTES}",
                 reason=Reason.TOO_LARGE,
                 metadata={"limit": str(RESULT_BYTES)},
             )

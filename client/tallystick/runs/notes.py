@@ -19,8 +19,9 @@ FAILURE: Final = "failure"
 WAIT: Final = "wait"
 OBJECT: Final = "object"
 ASKED: Final = "asked"
+CANCELLED: Final = "cancelled"
 _FORGOTTEN: Final = "forgotten"
-_KINDS: Final = {NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, ASKED, _FORGOTTEN)}
+_KINDS: Final = {NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, ASKED, CANCELLED, _FORGOTTEN)}
 
 
 @dataclass(slots=True, eq=False)

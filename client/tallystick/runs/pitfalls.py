@@ -34,6 +34,14 @@ def used_agent_outside_steps(place: str) -> None:
     )
 
 
+def used_other_agent_in_workflow(workflow: str) -> None:
+    """The code of a workflow reads or writes another agent than its own."""
+    warn_once(
+        f"workflow {workflow} reads or writes another agent outside a step. It does that again after each long wait "
+        "or crash, so it may take another way or write twice. Move it into a step"
+    )
+
+
 def call_was_cancelled(label: str) -> None:
     """The run's code has cancelled a call, and continues."""
     warn_once(

@@ -114,6 +114,8 @@ class Run:
         self.agent: Final = agent
         self.name: Final = name
         self.has_ended = False
+        self.threads: Final[dict[object, int]] = {}
+        """The unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one."""
         self.outcomes: Final = outcomes or Outcomes(agent[1], name, module, log)
         self.loop: Final = asyncio.get_running_loop()
         self.submit: Final = submit
@@ -231,6 +233,9 @@ class Run:
             self._own_use = "a task of the run" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
             if self._has_steps:
                 pitfalls.used_agent_outside_steps(self._own_use)
+
+    def used_other_agent(self) -> None:
+        """Record that the run's code reads or writes another agent. Only a workflow warns about that."""
 
     async def end(self) -> None:
         """Record that the run has ended, and withdraw its questions."""

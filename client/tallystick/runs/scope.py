@@ -113,10 +113,14 @@ class Caller:
 
 
 def record_use(namespace: str, agent: str, branch: str) -> None:
-    """Report to a run if its own code, outside of steps, is reading or writing its agent."""
+    """Report to a run if its own code, outside of steps, is reading or writing an agent."""
     scope = CURRENT.get()
-    if scope is not None and not scope.inside and scope.run.agent == (namespace, agent, branch):
+    if scope is None or scope.inside:
+        return
+    if scope.run.agent == (namespace, agent, branch):
         scope.run.used_outside_steps()
+    elif not scope.run.has_ended:
+        scope.run.used_other_agent()
 
 
 def outside_runs() -> AbstractContextManager[None]:

@@ -9,10 +9,11 @@ import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from typing import Final, ParamSpec, TypeVar
 
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.scope import CURRENT
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -23,13 +24,35 @@ _open_runs: Final[dict[object, frozenset[threading.Thread]]] = {}
 """For each run that is open in this process, the threads that existed when it began."""
 
 
+class _PoolTask:
+    """Identifies one call of `RunExecutor.submit`."""
+
+
+POOL_TASK: Final[ContextVar[_PoolTask | None]] = ContextVar("tallystick_pool_task", default=None)
+"""The task of a pool that the running code belongs to."""
+
+
 class RunExecutor(ThreadPoolExecutor):
     """A pool of threads whose tasks belong to the code that submitted them. `Agent.executor` returns it."""
 
     def submit(self, fn: Callable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs) -> Future[ResultT]:
         """Call a function in the pool, within the caller's run and step."""
-        context = copy_context()
-        return super().submit(lambda: context.run(fn, *args, **kwargs))
+        context, task, scope = copy_context(), _PoolTask(), CURRENT.get()
+        threads = {} if scope is None or scope.inside else scope.run.threads
+        context.run(POOL_TASK.set, task)
+
+        def call() -> ResultT:
+            threads[task] = threading.get_ident()
+            return context.run(fn, *args, **kwargs)
+
+        threads[task] = 0
+        try:
+            future = super().submit(call)
+        except RuntimeError:  # The pool is shut down.
+            del threads[task]
+            raise
+        future.add_done_callback(lambda _: threads.pop(task))
+        return future
 
 
 @contextmanager

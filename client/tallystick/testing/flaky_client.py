@@ -36,6 +36,7 @@ from tallystick.secrets.client_secrets import Secrets
 from tallystick.sync import SyncClient
 from tallystick.testing.recorded_client import record_copy
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, team_pb2
+from tallystick.workflows.store import WorkflowStore
 
 DEFAULT_RATE: Final = 0.1
 
@@ -123,6 +124,8 @@ class FlakyClient(Client):
         self._contexts = Contexts(calls, namespace=namespace, actor=actor, consistency=consistency)
         self._questions = Questions(calls, namespace, self.agent)
         self._writers = WriterIdClient(calls, namespace=namespace, actor=actor)
+        self._workflows = WorkflowStore(calls, namespace, actor)
+        calls.client = self
         record_copy(self, other_writers=Conflict in errors)
 
     @property

@@ -20,6 +20,7 @@ from tallystick._model.log import MAIN, Appended, Snapshot
 from tallystick.agents.agent import Agent
 from tallystick.testing.call_log import OK, CallLog, LoggedCall, outcome_of, printable
 from tallystick.testing.history_recorder import HistoryRecorder
+from tallystick.workflows.decorator import Workflow
 
 T = TypeVar("T")
 
@@ -41,12 +42,14 @@ _PREFIXES: Final = {
     "PendingAppend": "stream.",
     "Presence": "presence.",
     "Retention": "retention.",
+    "RunHandle": "run.",
     "Schemas": "schemas.",
     "Steps": "steps.",
     "StoredContext": "context.",
     "Team": "team.",
     "TeamTransaction": "transaction.",
     "Turn": "turn.",
+    "Worker": "worker.",
 }
 """The classes whose calls are recorded, with the prefixes of their methods in a report."""
 _BLOCKS: Final = {"__aenter__": "enter", "__aexit__": "exit"}
@@ -161,6 +164,8 @@ def _recording_coroutine(kind: type, name: str, method: str) -> Callable[..., Aw
         work: Awaitable[object] = getattr(kind, name)(self, *args, **kwargs)
         if recorder.operations is not None:
             work = recorder.operations.recording(work, method, self, recorder.log, args, kwargs)
+            if method == "worker.enter" or (method == "run" and args and isinstance(args[0], Workflow)):
+                recorder.operations.expect_other_writers()  # The writes of a workflow are not calls of this client.
         call = recorder.begin(method, _name_in(method, args))
         if call is None:
             return recorder.attach(await work)
@@ -184,8 +189,8 @@ def _recording_coroutine(kind: type, name: str, method: str) -> Callable[..., Aw
 
 def _name_in(method: str, args: Sequence[object]) -> str:
     first = next(iter(args), None)
-    if method == "run":
-        return printable(getattr(first, "__name__", ""))
+    if method in ("run", "start"):
+        return printable(first if isinstance(first, str) else getattr(first, "__name__", ""))
     if method not in _NAMED or not isinstance(first, str):
         return ""
     of_run = _STEP_OF_RUN.fullmatch(first)

@@ -120,7 +120,8 @@ class TestAgent:
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
-            f"the agent of tallystick.testing.run has no {name!r}, since it has no store: use a LocalCluster"
+            f"the agent of tallystick.testing.run has no {name!r}, since it has no store: use a LocalCluster, "
+            "or a SimCluster, in which a workflow's sleep takes no real time"
         )
 
 

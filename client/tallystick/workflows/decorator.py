@@ -67,7 +67,8 @@ class Workflow(Generic[ResultT]):
         try:
             return self._signature.bind(agent, *args, **kwargs)
         except TypeError as error:
-            raise TypeError(f"workflow {self.name}: {error}") from None
+            hint = ". The time limit of a run is `timeout`" if "'timeout_s'" in str(error) else ""
+            raise TypeError(f"workflow {self.name}: {error}{hint}") from None
 
     def _problem(self) -> str:
         function, parameters = inspect.unwrap(self.function), list(self._signature.parameters.values())

@@ -14,6 +14,8 @@ from tallystick.workflows.execution import Execution
 USAGE_NAMES: Final = 32
 """Maximum number of different names in the usage of a run."""
 
+_NAME_BYTES: Final = 200
+
 
 class Emitted:
     """What `emit` returns. Async code may await it, which lets other tasks run."""
@@ -54,6 +56,8 @@ def usage(**numbers: float) -> None:
     if len(numbers) > USAGE_NAMES:
         raise Invalid(f"usage takes at most {USAGE_NAMES} figures", metadata={"limit": str(USAGE_NAMES)})
     for name, amount in numbers.items():
+        if not (name.isprintable() and 0 < len(name.encode()) <= _NAME_BYTES):
+            raise Invalid(f"the name of a usage figure must be printable text of 1 to {_NAME_BYTES} bytes")
         if isinstance(amount, bool) or not isinstance(amount, int | float) or not math.isfinite(amount):
             raise Invalid(f"the usage {name!r} must be a finite number", metadata={"field": name})
     _add(workflow_pb2.OUTPUT_KIND_USAGE, numbers)

@@ -10,18 +10,15 @@ It is a `Run`, so steps, questions and remembered failures work as they do in `A
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
-import contextvars
 import logging
 import math
-import threading
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, decode
@@ -42,19 +39,20 @@ from tallystick.leases.pause_gate import PauseGate
 from tallystick.runs.identity import NOTE
 from tallystick.runs.json_conversion import to_json
 from tallystick.runs.log import AgentLog
-from tallystick.runs.notes import ASKED
+from tallystick.runs.notes import ASKED, CANCELLED
 from tallystick.runs.outcomes import Call, Outcomes
-from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.pitfalls import cleaned_up_while_waiting, used_other_agent_in_workflow, warn_once
 from tallystick.runs.questions import Question, Questions, check_answer
 from tallystick.runs.retry import GiveUp, mark_final
 from tallystick.runs.run import Invoke, Run, recorded
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
 from tallystick.runs.stored_errors import stored_error
-from tallystick.runs.threads import watching_threads
+from tallystick.runs.threads import POOL_TASK, watching_threads
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.store import Duration, milliseconds, unix_ms_of
-from tallystick.workflows.values import Cancelled, Suspended, steps_name
+from tallystick.workflows.tasks import Code
+from tallystick.workflows.values import Cancelled, RunCancelled, Suspended, steps_name
 
 if TYPE_CHECKING:
     from tallystick._blocking.caller_thread import Submit
@@ -82,6 +80,9 @@ _QUESTION_ID_CHARS: Final = 8
 _RECEIVE: Final = "agent.receive"
 _SLEEP: Final = "agent.sleep"
 _WAITS: Final = frozenset({_RECEIVE, _SLEEP, "run.result", "ask"})
+_COUNTED: Final = frozenset({_RECEIVE, _SLEEP, "agent.now", "agent.random_id", "agent.read"})
+"""Equal calls of these have different outcomes, and only their order says which one is whose."""
+_STEP_NAME_BYTES: Final = 200
 
 logger = logging.getLogger(__name__)
 
@@ -152,6 +153,7 @@ class Execution(Run):
         self.store: Final = writer.store
         self.id: Final = stored.id
         self.number: Final = stored.number
+        self.is_end_stored = False
         self._calls: Calls = self.store.calls
         self._agent_log = AgentLog(agent)
         self._people = Questions(self._calls, agent.namespace, agent.client.agent)
@@ -177,6 +179,9 @@ class Execution(Run):
         self._unseen: dict[str, None] = {}
         self._spare_receives: WeakKeyDictionary[Scope, list[int]] = WeakKeyDictionary()
         self._code: asyncio.Future[object] | None = None
+        self._tasks = Code(self)
+        self._overtaken: dict[str, WeakSet[object]] = {}
+        self._is_kept_awake = False
         self._is_replaying = True
         self._wants_cancel = bool(stored.cancel)
         self._has_cancelled = False
@@ -195,8 +200,13 @@ class Execution(Run):
 
     @property
     def needs_worker(self) -> bool:
-        """False while a step waits for another run, which may need this place."""
-        return not any(wait.is_inside and wait.run for wait in self._activity.waits)
+        """False while it cannot be suspended though it waits for another run, which may need this place."""
+        return not any(wait.run and (wait.is_inside or self._is_kept_awake) for wait in self._activity.waits)
+
+    @property
+    def has_cancelled(self) -> bool:
+        """Whether the code has got the cancel."""
+        return self._has_cancelled
 
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
@@ -217,6 +227,8 @@ class Execution(Run):
         self._wants_cancel = True
         if not self._is_replaying and (self._blocking is None or self._activity.waits):
             self._deliver_cancel()
+        elif self._idle_timer is None:
+            self._changed()
 
     def press(self) -> None:
         """Give up the worker sooner if the code only waits, since other runs are ready."""
@@ -240,7 +252,7 @@ class Execution(Run):
 
     async def now_unix_ms(self) -> int:
         """Return cluster time."""
-        return (await self.store.get(self.agent[1], self.id, is_brief=True)).now_unix_ms
+        return (await self._own_run()).now_unix_ms
 
     def has_read(self, seq: int) -> None:
         """Record that the code has read the state at a seq, which a retry needs again."""
@@ -251,14 +263,17 @@ class Execution(Run):
         if self._over.done() and not self.has_ended:
             raise Suspended
         self.check_running()
-        if self._blocking is not None and scope.inside and self._take_cancel():
+        is_value = kind == workflow_pb2.OUTPUT_KIND_VALUE
+        if is_value and self._blocking is not None and scope.inside and self._take_cancel():
             raise Cancelled
+        if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
+            self._begin_attempt(scope, int(self._stored.has_run_before))
         text = self.store.values.text(to_json(value))
         if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
             digest = digest_of([kind, text.decode()])
             step = f"{digest}:{scope.counts.next(digest)}"
         elif scope.attempt == self._attempts[scope.inside]:
-            step = scope.inside.removeprefix(f"{self.name}:")
+            step = self._output_name(scope.inside)
         else:
             return  # A thread or task has outlived its attempt.
         self._output.add(workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text))
@@ -274,7 +289,14 @@ class Execution(Run):
             if call.is_kept:
                 return call.result
             async with self.outcomes.making(call):
-                return await self.outcomes.keep(call, await look(await self._wait_of(call, timeout_s)))
+                try:
+                    outcome = await look(await self._wait_of(call, timeout_s))
+                except RunCancelled:  # A cancel reaches the children too, and their end may be the first news of it.
+                    if not self._has_cancelled and (await self._own_run()).run.cancel:
+                        self._wants_cancel = True
+                        await self._cancel_at(caller)
+                    raise
+                return await self.outcomes.keep(call, outcome)
 
         return await self.on_own_loop(remembered)
 
@@ -304,27 +326,26 @@ class Execution(Run):
             raise interrupt.result()
         return cast("T | None", next(task for task in tasks if task.done()).result())
 
-    async def sleep(self, until: datetime | Duration) -> None:
+    async def sleep(self, until: datetime | Duration, key: str) -> None:
         """Wait for a duration or until a time. See `Agent.sleep`."""
         if isinstance(until, datetime):
             unix_ms = unix_ms_of("until", until)
-            await self.wait(
-                _SLEEP, {"until": unix_ms}, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms))
-            )
+            identity: JSON = {"until": unix_ms, "key": key}
+            await self.wait(_SLEEP, identity, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms)))
         else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
-            await self.wait(_SLEEP, None, milliseconds("until", until) / 1000, self.waiting)
+            await self.wait(_SLEEP, key, milliseconds("until", until) / 1000, self.waiting)
 
-    async def recorded_now(self) -> int:
+    async def recorded_now(self, key: str) -> int:
         """Return cluster time as the first execution saw it here."""
-        return cast("int", await recorded("agent.now", None, lambda _: self.now_unix_ms()))
+        return cast("int", await recorded("agent.now", key, lambda _: self.now_unix_ms()))
 
-    async def random_id(self) -> str:
+    async def random_id(self, key: str) -> str:
         """Return an id that is the same in every execution."""
 
         async def drawn(_key: str) -> JSON:
             return self._calls.runtime.new_key()
 
-        return cast("str", await recorded("agent.random_id", None, drawn))
+        return cast("str", await recorded("agent.random_id", key, drawn))
 
     async def receive(self, timeout_s: float | None) -> JSON:
         """Take the next message, or return None after the timeout. See `Agent.receive`."""
@@ -335,19 +356,21 @@ class Execution(Run):
         spare = self._spare_receives.setdefault(scope, [])
         count = spare.pop() if spare else scope.counts.next(digest)
         name = self.outcomes.name_of(_RECEIVE, digest, count)
-        self._unseen.pop(name, None)
+        self._unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
         try:
             with outside_runs():
                 call = await self.outcomes.recall(Call(caller, _RECEIVE, digest, is_question=True, count=count))
-                if call.is_kept:
-                    return call.result
-                async with self.outcomes.making(call):
-                    return await self._take_message(call, await self._wait_of(call, timeout_s))
-        except asyncio.CancelledError:
-            # It may have taken a message. The next `receive` gets that, or else the end of the run puts it back.
+                message = call.result
+                if not call.is_kept:
+                    async with self.outcomes.making(call):
+                        message = await self._take_message(call, await self._wait_of(call, timeout_s))
+        except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
             spare[:] = sorted([*spare, count], reverse=True)
-            self._unseen[name] = None
             raise
+        if self._code is not None and self._code.done():  # The function has left this task behind.
+            raise _suspended()
+        del self._unseen[name]
+        return message
 
     def check_other_agent(self, agent: str) -> None:
         """Refuse a wait for a run that is queued behind this one."""
@@ -389,8 +412,8 @@ class Execution(Run):
 
     async def before_recall(self, call: Call) -> None:
         """Refuse a call of an execution that is over, or of a run that has made too many."""
-        handling = call.caller.handling
-        if self._over.done() and self._suspending is not None and isinstance(handling, Exception | None):
+        is_unwinding = call.caller.is_thread or not isinstance(call.caller.handling, Exception | None)
+        if self._over.done() and self._suspending is not None and not (is_unwinding or self._is_handed_back):
             warn_once(
                 f"workflow {self._workflow.name} called {call.label} after its run had been suspended, so that call "
                 "happens only when the run's wait is over. Put slow work into steps, and use agent.sleep for timers"
@@ -398,6 +421,8 @@ class Execution(Run):
         await self._check_not_over()
         if self._has_cancelled and (task := asyncio.current_task()) is self._code and task is not None:
             task.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
+        if call.label in _COUNTED and not call.caller.scope.inside:
+            self._check_order(call)
         self._call_count += 1
         if self._call_count > RUN_CALLS:
             raise QuotaExceeded(
@@ -422,6 +447,17 @@ class Execution(Run):
                 self._activity.held -= 1
         await self._check_not_over()
 
+    def got_cancel(self, call: Call) -> bool:
+        """Return whether the cancel is still to come, and an earlier execution got it at this call."""
+        is_due = self._wants_cancel and not self._has_cancelled
+        return is_due and self.outcomes.notes.get(CANCELLED, call.key) is not None
+
+    def note_cancel(self, call: Call, error: BaseException | None) -> None:
+        """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count."""
+        is_hit = self._has_cancelled and error is not None and _is_cancel(error) and not call.caller.scope.inside
+        if is_hit and self.outcomes.notes.get(CANCELLED, call.key) is None:
+            self.outcomes.notes.add(CANCELLED, call.key, {})
+
     def raise_if_lost(self, error: BaseException | None) -> None:
         is_own = isinstance(error, StaleOwner) and not self._lease.is_held
         if is_own or isinstance(error, Unavailable | Undecided):
@@ -434,7 +470,29 @@ class Execution(Run):
         """Return whether a later execution takes the same way after this call was cancelled."""
         return self._has_cancelled or label in _WAITS
 
+    def _check_order(self, call: Call) -> None:
+        """Refuse a call if an equal one has come first by chance, since a later execution could swap their outcomes.
+
+        Kept results return in their first order. That orders the calls of tasks, but not those of threads, and not
+        those that follow a timer or a thread.
+        """
+        own: object = POOL_TASK.get() or asyncio.current_task()
+        if own in self._overtaken.get(call.digest, ()):
+            remedy = "Give each a `key`" if call.label not in (_RECEIVE, "agent.read") else "Call it in one of them"
+            raise Invalid(
+                f"two parallel tasks or threads of workflow {self._workflow.name} call {call.label}, and a later "
+                f"execution could not tell which call was whose. {remedy}, or move it into a step with arguments"
+            )
+        others: list[object] = [each for each in list(self.threads) if each is not self._tasks]
+        if self._blocking is None and own is not self._code:
+            others += self._tasks.tasks_at_work()
+        if others := [each for each in others if each is not own]:
+            self._overtaken.setdefault(call.digest, WeakSet()).update(others)
+
     # Where it differs from a plain run
+
+    def used_other_agent(self) -> None:
+        used_other_agent_in_workflow(self._workflow.name)
 
     async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
         name = step.once_name(values)
@@ -474,19 +532,29 @@ class Execution(Run):
     async def _invoke(
         self, invoke: Invoke, call: Call, step: StepCall, scope: Scope, filled: Mapping[str, object]
     ) -> JSON:
-        earlier = self._attempts.get(call.name, int(call.found is not None))
-        scope.attempt = self._attempts[call.name] = earlier + 1
-        if earlier:
-            name = call.name.removeprefix(f"{self.name}:")
-            self._output.add(
-                workflow_pb2.OutputEvent(kind=workflow_pb2.OUTPUT_KIND_RESET, step=name, attempt=earlier + 1)
-            )
+        self._begin_attempt(scope, int(call.found is not None))
         result = await invoke(step, scope, filled)
         await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
         await self._check_not_over()
         return result
 
+    def _begin_attempt(self, scope: Scope, assumed: int) -> None:
+        """Number the attempt at a step, after `assumed` others if none is known, and withdraw the output of those."""
+        earlier = self._attempts.get(scope.inside, assumed)
+        scope.attempt = self._attempts[scope.inside] = earlier + 1
+        if earlier:
+            kind, name = workflow_pb2.OUTPUT_KIND_RESET, self._output_name(scope.inside)
+            self._output.add(workflow_pb2.OutputEvent(kind=kind, step=name, attempt=scope.attempt))
+
+    def _output_name(self, step: str) -> str:
+        """Return the name of a step in the output. That of a step with `once_per` can be any text."""
+        name = step.removeprefix(f"{self.name}:")
+        return name if name.isprintable() and len(name.encode()) <= _STEP_NAME_BYTES else digest_of(name)
+
     # The life of the execution
+
+    async def _own_run(self) -> workflow_pb2.RunResponse:
+        return await self.store.get(self.agent[1], self.id, is_brief=True)
 
     async def _load(self) -> None:
         stored = self._stored
@@ -494,7 +562,7 @@ class Execution(Run):
             whole = (await self.store.get(stored.agent, stored.id)).run
             stored.arguments, stored.result = whole.arguments, whole.result
         earlier = await self._agent_log.earlier(self.name) if stored.has_run_before else []
-        self._is_replaying = any(step.is_completed for step in earlier)
+        self._is_replaying = stored.has_run_before
         self._attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         if earlier:
             await self._agent.steps.load(prefix=f"{self.name}:")
@@ -528,9 +596,10 @@ class Execution(Run):
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
         function = self._workflow.with_arguments(agent, arguments)
         with scope.entered():
-            code = self._code = (
-                asyncio.create_task(_awaited(function)) if self._blocking is None else _in_thread(function)
-            )
+            if self._blocking is None:
+                code = self._code = self._tasks.start_task(function, self._over.done)
+            else:
+                code = self._code = self._tasks.start_thread(function)
         code.add_done_callback(_retrieve)
         if self._wants_cancel:
             self.cancel()
@@ -543,6 +612,8 @@ class Execution(Run):
 
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
         scope.failures.has_ended = True
+        if cleanup := scope.failures.cleanup_while_waiting(error):
+            cleaned_up_while_waiting(cleanup)
         ending = [note for failure in scope.failures.that_ended(error) for note in failure.notes]
         forget = [] if isinstance(error, GiveUp) else self.outcomes.notes.drop(ending)
         await self.outcomes.notes.write()
@@ -553,9 +624,8 @@ class Execution(Run):
             error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
         own = [frame for frame in frames if "/tallystick/" not in frame.filename.replace("\\", "/")]
         place = f"{own[-1].filename}:{own[-1].lineno}" if own else "its start"
-        logger.warning(
-            "run %s of agent %s has failed with %s at %s", self.id, self.agent[1], type(error).__name__, place
-        )
+        text = "run %s of agent %s has failed with %s at %s; `tallystick run show` has the message"
+        logger.warning(text, self.id, self.agent[1], type(error).__name__, place)
         return {"error": stored_error(error), "forget": list(forget), "traceback": "".join(traceback.format_list(own))}
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
@@ -581,6 +651,7 @@ class Execution(Run):
             actor=self.store.actor,
         )
         await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
+        self.is_end_stored = True
 
     async def _watch_lease(self) -> None:
         if await self._lease.wait_lost() and self._suspending is None:
@@ -635,28 +706,46 @@ class Execution(Run):
         """Start the time after which the run is suspended, or stop it if the code is doing something."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        is_idle = self._activity.is_idle and self._suspending is None and not self._over.done()
-        self._idle_timer = self.loop.call_later(self._patience_s, self._begin_suspending) if is_idle else None
+        self._idle_timer, self._is_kept_awake = None, False
+        if self._suspending is None and not self._over.done():
+            if self._activity.is_idle:
+                self._idle_timer = self.loop.call_later(self._patience_s, self._begin_suspending)
+            elif self._wants_cancel and self._is_replaying and self._blocking is None and not self._activity.calls:
+                self._idle_timer = self.loop.call_later(WAITING_S, self._deliver_cancel)  # No call may ever come.
         self._on_change()
 
     def _begin_suspending(self) -> None:
-        with outside_runs():
-            self._suspending = asyncio.create_task(self._suspend(list(self._activity.waits), self._activity.held))
-
-    async def _suspend(self, waits: list[Wait], held: int) -> None:
+        has_time_limit = self._tasks.has_time_limit()
+        is_at_work = has_time_limit or self._tasks.is_at_work()
+        if is_at_work and not self._is_handed_back:
+            if has_time_limit:
+                warn_once(
+                    f"workflow {self._workflow.name} waits under a time limit of asyncio, so it keeps its worker, and "
+                    "a later execution doesn't remember the timeout. Use timeout_s, or a race with agent.sleep"
+                )
+            self._idle_timer, self._is_kept_awake = self.loop.call_later(WAITING_S, self._begin_suspending), True
+            self._on_change()
+            return
+        # The request is made now, since a cancel or another call may come before the task begins.
+        waits = list(self._activity.waits)
         times = [max(1, wait.until_unix_ms) for wait in waits if wait.until_unix_ms is not None]
         request = workflow_pb2.SuspendRunRequest(
             agent=self.store.ref(self.agent[1]),
             number=self._stored.number,
             epoch=self._stored.epoch,
-            wake_unix_ms=1 if held else min(times, default=0),
+            wake_unix_ms=1 if self._activity.held or is_at_work else min(times, default=0),
             wants_message=any(wait.wants_message for wait in waits),
             questions=[wait.question for wait in waits if wait.question],
             runs=[wait.run for wait in waits if wait.run],
             knows_cancel=self._has_cancelled,
             actor=self.store.actor,
         )
+        with outside_runs():
+            self._suspending = asyncio.create_task(self._suspend(request))
+
+    async def _suspend(self, request: workflow_pb2.SuspendRunRequest) -> None:
         try:
+            await self.outcomes.notes.write()
             await self._output.flush()
             await self._calls.background.settle(self.agent[1])
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
@@ -733,10 +822,14 @@ class _GatedOutcomes(Outcomes):
             await execution.before_recall(call)
             with execution.reaching_store():
                 call = await super().recall(call)
-            if not call.is_kept:
+            if not call.is_kept or execution.got_cancel(call):
                 await execution.before_making(call)
-                is_made = True
+                is_made = not call.is_kept
             return call
+        except (asyncio.CancelledError, Cancelled) as error:
+            if call.key:
+                execution.note_cancel(call, error)
+            raise
         finally:
             if not is_made:
                 execution.call_ends(call.caller.scope)
@@ -744,6 +837,7 @@ class _GatedOutcomes(Outcomes):
     async def ended(self, call: Call, error: BaseException | None, *, is_poll: bool = False) -> None:
         try:
             self._execution.raise_if_lost(error)
+            self._execution.note_cancel(call, error)
             await super().ended(call, error, is_poll=is_poll)
         finally:
             self._execution.call_ends(call.caller.scope)
@@ -780,25 +874,3 @@ def _is_cancel(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_cancel, error.exceptions))
     return isinstance(error, asyncio.CancelledError | Cancelled)
-
-
-async def _awaited(function: Callable[[], Awaitable[object]]) -> object:
-    try:
-        return await function()
-    except SystemExit as error:  # It would end the event loop, with all other runs.
-        raise RuntimeError("the workflow called sys.exit") from error
-
-
-def _in_thread(function: Callable[[], object]) -> asyncio.Future[object]:
-    """Call a function on a thread of its own, which doesn't keep the program from ending."""
-    future: concurrent.futures.Future[object] = concurrent.futures.Future()
-
-    def call() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:  # noqa: BLE001 - the execution gets it
-            future.set_exception(error)
-
-    future.set_running_or_notify_cancel()
-    threading.Thread(target=contextvars.copy_context().run, args=(call,), name="tallystick-run", daemon=True).start()
-    return asyncio.wrap_future(future)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, Generic, TypeVar, cast
 
 from tallystick._model.json import JSON, check_text, decode
-from tallystick.errors import Compacted, Invalid
+from tallystick.errors import Compacted, Invalid, TallystickError
 from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.large_results import payload_reference
+from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.runs.run import recorded
 from tallystick.runs.stored_errors import rebuilt_error
@@ -20,12 +22,14 @@ from tallystick.workflows.execution import Execution, Wait, current_execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.values import (
     STATUSES,
+    UNSERVED_S,
     OutputEvent,
     RunCancelled,
     RunInfo,
     RunStatus,
     ScheduleInfo,
     WorkersLost,
+    is_unserved,
     run_info,
     schedule_info,
     why_cancelled,
@@ -195,12 +199,28 @@ class RunHandle(Generic[ResultT]):
         return response.run
 
     async def _waited(self, timeout_s: float | None) -> JSON:
+        looking = asyncio.create_task(self._warn_if_unserved())
         try:
             async with asyncio.timeout(timeout_s):
                 run = await self._ended()
         except TimeoutError:
             run = (await self._store.get(self._agent, self._id)).run
+        finally:
+            looking.cancel()
         return await self._outcome(run)
+
+    async def _warn_if_unserved(self) -> None:
+        """Look once, after some seconds, whether a worker is missing for the run or for the first one that it awaits."""
+        await asyncio.sleep(2 * UNSERVED_S)
+        with suppress(TallystickError):
+            found = await self._store.get(self._agent, self._id, is_brief=True)
+            for awaited in found.run.awaited[:1]:
+                found = await self._store.get(awaited.agent, awaited.id, is_brief=True)
+            if is_unserved(found.run, found.now_unix_ms) and not found.is_paused:
+                warn_once(
+                    f"a run of workflow {found.run.workflow} is waited for, but no worker takes it: either all are "
+                    "busy, or none runs that workflow. Start one with client.worker or `tallystick work`"
+                )
 
     async def _awaited(self, execution: Execution, wait: Wait) -> JSON:
         run = (await self._store.get(self._agent, self._id)).run
@@ -255,6 +275,8 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
             "a message cannot be None, which `receive` returns if there is none", metadata={"field": "message"}
         )
     value = to_json(message)
+    if payload_reference(value) is not None:  # A later execution would get the payload's content in its place.
+        raise Invalid("a message cannot have just the keys $result and names", metadata={"field": "message"})
 
     async def write(key: str) -> None:
         await store.send(ref, value, store.calls.key(given_key or key))

@@ -111,7 +111,8 @@ class WorkflowStore:
         return await self.read(lambda stub: stub.GetRun, request)
 
     async def start(self, request: workflow_pb2.StartRunRequest, arguments: JSON) -> workflow_pb2.RunInfo:
-        request.arguments, request.actor = await self.values.store(arguments, None), self.actor
+        what = f"the JSON of the arguments of workflow {request.workflow}"
+        request.arguments, request.actor = await self.values.store(arguments, None, what), self.actor
         return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
 
     async def runs(

@@ -153,6 +153,11 @@ def why_cancelled(run: workflow_pb2.RunInfo) -> str:
     return _CANCELS.get(run.cancel, "")
 
 
+def is_unserved(run: workflow_pb2.RunInfo, now_unix_ms: int) -> bool:
+    """Return whether a run has been ready for some time, and no worker has taken it."""
+    return 0 < run.ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000
+
+
 def run_info(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
     """Convert a run, without its arguments and result."""
     status = STATUSES[run.status]
@@ -199,7 +204,7 @@ def _detail(run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> 
         return "the store was restored, and starts nothing until `tallystick run resume`"
     if run.behind:
         return f"it is behind run {run.behind}"
-    if 0 < run.ready_unix_ms <= now_unix_ms - UNSERVED_S * 1000:
+    if is_unserved(run, now_unix_ms):
         return f"no worker takes it: none runs the workflow {run.workflow} for this agent, or all are busy"
     awaited = [
         *(["a message"] if run.wants_message else []),

@@ -21,7 +21,7 @@ from tallystick.runs.run import recorded
 from tallystick.runs.scope import outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
 from tallystick.workflows.decorator import Workflow
-from tallystick.workflows.execution import Blocking, Execution
+from tallystick.workflows.execution import Blocking, Execution, current_execution
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
@@ -72,6 +72,8 @@ class Worker:
         self._cancelled: frozenset[int] = frozenset()
         self._other_holders: Sequence[str] = ()
         self._has_work = False
+        self._unanswered: workflow_pb2.ClaimRunsRequest | None = None
+        self._last_run = ""
         self._news = asyncio.Event()
         self._is_stopping = False
         self._serving: asyncio.Task[None] | None = None
@@ -89,6 +91,7 @@ class Worker:
                 raise
         with outside_runs():
             self._serving = asyncio.create_task(self._serve())
+        self._serving.add_done_callback(lambda task: task.cancelled() or task.exception())  # It has logged its error.
         return self
 
     async def __aexit__(
@@ -120,6 +123,22 @@ class Worker:
                 await asyncio.wait([self._serving])
             finally:
                 self._serving.cancel()  # If the caller is cancelled, the leases run out.
+
+    async def _result_of(self, handle: RunHandle[JSON]) -> JSON:
+        """Work until one run has ended, and return its result. An interruption doesn't wait for the step."""
+        self._last_run = handle.id
+        async with self:
+            tasks = [asyncio.create_task(each) for each in (handle.result(), self.wait())]
+            try:
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            except asyncio.CancelledError:
+                self._grace_s = 0
+                raise
+            finally:
+                for task in tasks:
+                    task.cancel()
+                    task.add_done_callback(lambda task: task.cancelled() or task.exception())
+            return min(done, key=tasks.index).result()
 
     async def _serve(self) -> None:
         holders, writer = self._calls.holders, OutputWriter(self._store)
@@ -185,8 +204,12 @@ class Worker:
 
     async def _claim(self, limit: int, writer: OutputWriter) -> None:
         self._has_work, sent_s = False, self._calls.runtime.clock()
-        claimed = (await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(limit))).runs
-        self._has_work |= len(claimed) == limit
+        # A claim without an answer is sent again, or its runs would wait for their leases and count a recovery.
+        is_repeated, request = self._unanswered is not None, self._unanswered or self._claim_request(limit)
+        self._unanswered = request
+        claimed = (await self._store.write(lambda stub: stub.ClaimRuns, request)).runs
+        self._unanswered = None
+        self._has_work |= is_repeated or len(claimed) == limit
         for run in claimed:
             self._begin(run, sent_s, writer)
 
@@ -228,6 +251,8 @@ class Worker:
 
     def _on_executed(self, task: asyncio.Task[None]) -> None:
         execution = self._executions.pop(task)
+        if execution.id == self._last_run and execution.is_end_stored:
+            self._concurrency = 0
         self._news.set()
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("the execution of run %s ended with an error", execution.id, exc_info=error)
@@ -270,24 +295,18 @@ async def run_here(
 ) -> object:
     """Start or continue a run, and execute it in this process until it has ended. See `Agent.run`."""
     agent = request.agent.agent
-    worker = Worker(store, [workflow], concurrency=1, prefix="", ttl_s=ttl_s, grace_s=0, blocking=blocking, agent=agent)
+    worker = Worker(
+        store, [workflow], concurrency=1, prefix="", ttl_s=ttl_s, grace_s=GRACE_S, blocking=blocking, agent=agent
+    )
+    if (execution := current_execution()) is not None and execution.store.is_same(store):
+        execution.check_other_agent(agent)
 
     async def run(key: str) -> JSON:
         request.id = (key or store.calls.runtime.new_key())[-20:]
         started = await store.start(request, arguments)
         if started.behind:
             logger.warning("agent %s first has to end its run %s", agent, started.behind)
-        async with worker:
-            tasks = [
-                asyncio.create_task(each)
-                for each in (RunHandle[JSON](store, agent, started.id).result(), worker.wait())
-            ]
-            try:
-                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                return min(done, key=tasks.index).result()
-            finally:
-                for task in tasks:
-                    task.cancel()
+        return await worker._result_of(RunHandle(store, agent, started.id))  # noqa: SLF001 - no public method
 
     return workflow.types.convert("return", await recorded("agent.run", [agent, workflow.name, arguments], run))
 

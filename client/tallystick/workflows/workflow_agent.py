@@ -14,15 +14,16 @@ from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
 from tallystick.runs.json_conversion import from_json, to_json
 from tallystick.runs.scope import CURRENT, Scope
+from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution
 
-_WRITES: Final = ("append", "append_many", "record", "update", "save", "checkpoint")
+_WRITES: Final = ("append", "append_many", "record", "update", "checkpoint")
 """These are recorded. Each takes an idempotency key."""
 
 _ONLY_IN_STEPS: Final = (
     "branches", "checkpoints", "compact", "copy_to", "delete", "delete_branch", "delete_checkpoint",
-    "delete_checkpoints", "drift", "edit", "erase", "fork", "get_checkpoint", "log", "migrate", "outbox",
-    "state_digest", "stream", "timeline", "turn",
+    "delete_checkpoints", "drift", "edit", "erase", "fork", "get_checkpoint", "log", "migrate", "outbox", "pin",
+    "state_digest", "stream", "timeline", "turn", "unpin",
 )  # fmt: skip
 """These are not recorded, and could do or return something else in a later execution."""
 
@@ -48,7 +49,7 @@ class WorkflowAgent(Agent):
         seq = cast("int", await execution.record(scope, "agent.read", identity, first_read))
         execution.has_read(seq)
         if snapshot is None:  # Only the seq is stored.
-            with execution.calling(scope), execution.reaching_store():
+            with execution.calling(scope), execution.reaching_store(), scope.order.looking():  # Later results wait.
                 snapshot = await super().read(**{**options, **dict.fromkeys(points), "at_turn": False, "seq": seq})
             if not any(
                 options.get(name) is not None and options[name] not in ("", False)
@@ -57,11 +58,19 @@ class WorkflowAgent(Agent):
                 self._seen_state = encode(snapshot.state)
         return snapshot
 
-    async def step(self, *args: Any, **options: Any) -> JSON:
+    async def save(self, state: Any, **options: Any) -> Any:
+        saved = await _recorded(Agent.save)(self, state, **options)
+        plain = as_state(state)  # A later execution skips the write, and its next merge still needs this base.
+        self._seen_state = self._calls.redacted(self.name, encode(plain), is_model=plain is not state)
+        return saved
+
+    async def step(self, name: str, *args: Any, **options: Any) -> JSON:
         if (found := self._outside_steps()) is None:
-            return await super().step(*args, **options)
-        with found[0].calling(found[1]), found[0].reaching_store():
-            return await super().step(*args, **options)
+            return await super().step(name, *args, **options)
+        execution, scope = found
+        # The effect has its own scope, since a later execution skips the calls in it.
+        with execution.calling(scope), execution.reaching_store(), Scope(execution, name).entered():
+            return await super().step(name, *args, **options)
 
     def _outside_steps(self) -> tuple[Execution, Scope] | None:
         """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""
@@ -107,8 +116,8 @@ def _only_in_steps(method: Callable[..., object]) -> Callable[..., object]:
     def checked(agent: WorkflowAgent, /, *args: object, **options: object) -> object:
         if agent._outside_steps() is not None:  # noqa: SLF001 - as above
             raise Invalid(
-                f"a workflow can call agent.{method.__name__} only inside a step, since a later execution would call "
-                "it again. Make a nested function that calls it a step"
+                f"a workflow can use agent.{method.__name__}, which agent.history and others use too, only inside a "
+                "step, since a later execution would call it again. Make a nested function that calls it a step"
             )
         return method(agent, *args, **options)
 

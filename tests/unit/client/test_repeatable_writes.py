@@ -14,12 +14,12 @@ GUIDE = Path(__file__).parents[3] / "docs/guides/agents.md"
 LOCAL_CLASSES = "CounterView Iterator ListView MapView Presence RegisterView Secrets SetView TextAnchor TextView"
 NO_WRITES = {
     "Access": "get whoami",
-    "Agent": "check_versions drift executor on_branch outbox stream upcast use_run",
+    "Agent": "check_versions drift executor get_run on_branch outbox stream upcast use_run",
     "AppendStream": "close flush",  # they report the errors of appends, which have keys
     "BoardView": "add check claims get items keys remove set tasks values",
     "Claim": "end",
-    "Client": "agent close context join_session observe questions status statuses stored_context team verify_contexts "
-    "watch watch_changed",
+    "Client": "agent close context join_session observe questions runs schedules status statuses stored_context team verify_contexts "
+    "watch watch_changed worker",
     "Context": "blame board changes counter flush forget_refused history list map observe on_refused overlaps redo "
     "register resolve set show since text to_json transaction undo unix_ms",
     "History": "diff drift",
@@ -28,10 +28,12 @@ NO_WRITES = {
     "Outbox": "discard go_offline wait_online",
     "Payloads": "get open save",
     "PendingAppend": "done result",
+    "RunHandle": "info output result status",
     "Schemas": "payload",
     "Steps": "failed first_completed forget load loaded whole",
     "StoredContext": "blame discard_late_edits history late_edits overlaps presence roots show to_json trim",
     "TeamTransaction": "agent delete_prefix",
+    "Worker": "stop wait",  # the runs that it cannot hand back are recovered
 }
 
 
