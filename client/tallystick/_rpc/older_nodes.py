@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tallystick.errors import Invalid, Reason, Unavailable
+from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
+
+
+def needs_upgrade(error: TallystickError) -> bool:
+    """Return whether a node is too old for a call. One that only has to catch up gives the same reason."""
+    return error.reason is Reason.BEHIND and any(each in error.message for each in ("are upgraded", "a newer node"))
 
 
 @contextmanager

@@ -204,10 +204,15 @@ class PauseGrants:
         """The request of the pause that may know the current epoch."""
 
     @asynccontextmanager
-    async def granting(self, gate: PauseGate | None = None) -> AsyncGenerator[PauseGate]:
-        """Grant pauses within the block. One that has begun before holds back the first step."""
+    async def granting(self, gate: PauseGate | None = None, *, is_claimed: bool = False) -> AsyncGenerator[PauseGate]:
+        """Grant pauses within the block. One that has begun before holds back the first step.
+
+        Args:
+            is_claimed: the run was just claimed. No pause had the agent's lease then, so the first look can wait.
+        """
         gate = gate or PauseGate()
-        await self._check(gate)
+        if not is_claimed:
+            await self._check(gate)
         polling = asyncio.create_task(self._poll(gate))
         self._fence.gate = gate
         try:

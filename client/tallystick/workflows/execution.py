@@ -402,6 +402,8 @@ class Execution(Run):
 
     def call_begins(self, scope: Scope) -> None:
         if not scope.inside:
+            if (task := asyncio.current_task()) is not None:
+                self._tasks.callers.add(task)
             self._activity.calls += 1
             self._changed()
 
@@ -825,11 +827,12 @@ class _GatedOutcomes(Outcomes):
             if not call.is_kept or execution.got_cancel(call):
                 await execution.before_making(call)
                 is_made = not call.is_kept
-            return call
         except (asyncio.CancelledError, Cancelled) as error:
             if call.key:
                 execution.note_cancel(call, error)
             raise
+        else:
+            return call
         finally:
             if not is_made:
                 execution.call_ends(call.caller.scope)

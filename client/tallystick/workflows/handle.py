@@ -210,7 +210,7 @@ class RunHandle(Generic[ResultT]):
         return await self._outcome(run)
 
     async def _warn_if_unserved(self) -> None:
-        """Look once, after some seconds, whether a worker is missing for the run or for the first one that it awaits."""
+        """Look once, after some seconds, whether the run or the first one that it awaits lacks a worker."""
         await asyncio.sleep(2 * UNSERVED_S)
         with suppress(TallystickError):
             found = await self._store.get(self._agent, self._id, is_brief=True)
@@ -262,6 +262,8 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
 
     async def write(key: str) -> JSON:
         request.id = given_id or key[-20:] or store.calls.runtime.new_key()[-20:]
+        # The run's cancel may be stored already. It then covers this child, unless the code is cleaning up after it.
+        request.inherits_cancel = execution is not None and request.HasField("parent") and not execution.has_cancelled
         return (await store.start(request, arguments)).id
 
     identity: JSON = [store.namespace, request.agent.agent, request.workflow, given_id, arguments]

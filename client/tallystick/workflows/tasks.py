@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
+import gc
 import sys
 import threading
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from typing import Any, Final
+from weakref import WeakSet
 
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT
@@ -26,9 +28,14 @@ _BLOCKED_IN: Final = frozenset({"threading", "tallystick._blocking.caller_thread
 
 
 class Code:
-    """The running function of a workflow, with the tasks and threads that it has started."""
+    """The running function of a workflow, with the tasks and threads that it has started.
+
+    Attributes:
+        callers: the tasks that have made a call outside steps.
+    """
 
     def __init__(self, run: Run) -> None:
+        self.callers: Final[WeakSet[asyncio.Task[Any]]] = WeakSet()
         self._run = run
         self._coroutine: Coroutine[Any, Any, object] | None = None
         self._task: asyncio.Task[object] | None = None
@@ -78,39 +85,35 @@ class Code:
 
     def tasks_at_work(self) -> list[asyncio.Task[Any]]:
         """Return the tasks that are in `asyncio.sleep` or `asyncio.to_thread`, outside steps."""
-        return [task for task in self._tasks() if any(frame.f_code in _WORKING for frame in self._frames(task))]
+        return [task for task in self._tasks() if any(each.cr_code in _WORKING for each in self._coroutines(task))]
 
     def has_time_limit(self) -> bool:
         """Return whether a task waits under a time limit of asyncio, which would not outlast a suspension."""
-        tasks = set(self._tasks())
-        frames = (frame for task in tasks for frame in self._frames(task))
-        if any(frame.f_code in _TIMED and frame.f_locals.get("timeout") is not None for frame in frames):
-            return True
-        for timer in getattr(self._run.loop, "_scheduled", ()) if tasks else ():
-            limit = getattr(getattr(timer, "_callback", None), "__self__", None)
-            if isinstance(limit, asyncio.Timeout) and (task := getattr(limit, "_task", None)) in tasks:
-                is_own = self._is_outside_steps(getattr(timer, "_context", None))
-                if is_own and next(self._frames(task), None) is not None:
-                    return True
-        return False
+        return any(_has_time_limit(each) for task in self._tasks() for each in self._coroutines(task))
 
     def _tasks(self) -> Iterator[asyncio.Task[Any]]:
         for task in () if self._task is None else asyncio.all_tasks(self._run.loop):
-            if self._is_outside_steps(_context_of(task)) or task is self._task:
+            scope = None if (context := _context_of(task)) is None else context.get(CURRENT)
+            # A task that is in a call has no scope meanwhile, and its own frames may still have a time limit.
+            if task in self.callers or (scope is not None and scope.run is self._run and not scope.inside):
                 yield task
 
-    def _is_outside_steps(self, context: contextvars.Context | None) -> bool:
-        scope = None if context is None else context.get(CURRENT)
-        return scope is not None and scope.run is self._run and not scope.inside
-
-    def _frames(self, task: asyncio.Task[Any]) -> Iterator[types.FrameType]:
-        """Yield the frames of a waiting task from the outside in, until it enters this package."""
+    def _coroutines(self, task: asyncio.Task[Any]) -> Iterator[types.CoroutineType[Any, Any, Any]]:
+        """Yield the coroutines of a waiting task from the outside in, until it enters this package."""
         coroutine: object = self._coroutine if task is self._task else task.get_coro()
-        while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        while isinstance(coroutine, types.CoroutineType) and (frame := coroutine.cr_frame) is not None:
             if str(frame.f_globals.get("__name__")).startswith("tallystick."):
                 return
-            yield frame
-            coroutine = getattr(coroutine, "cr_await", None)
+            yield coroutine
+            coroutine = coroutine.cr_await
+
+
+def _has_time_limit(coroutine: types.CoroutineType[Any, Any, Any]) -> bool:
+    if coroutine.cr_code in _TIMED and coroutine.cr_frame is not None:
+        return coroutine.cr_frame.f_locals.get("timeout") is not None
+    # Inside `async with asyncio.timeout(...)`, the coroutine refers to that object or to its `__aexit__`.
+    held = (each.__self__ if type(each) is types.MethodType else each for each in gc.get_referents(coroutine))
+    return any(type(each) is asyncio.Timeout and each.when() is not None and "[active]" in repr(each) for each in held)
 
 
 def _context_of(task: Any) -> contextvars.Context | None:

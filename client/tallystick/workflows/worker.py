@@ -12,8 +12,9 @@ from typing import Any, Final, Self
 
 from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
+from tallystick._rpc.older_nodes import needs_upgrade
 from tallystick._rpc.retry import wait_s
-from tallystick.errors import Invalid, Reason, Refused, TallystickError
+from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.lease import holder_name
 from tallystick.runs.pause import PauseGrants, PauseLeases
@@ -87,7 +88,7 @@ class Worker:
         try:
             await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))  # A mistake shows here.
         except TallystickError as error:
-            if isinstance(error, Refused) or error.reason is Reason.BEHIND or self._calls.closed:
+            if isinstance(error, Refused) or needs_upgrade(error) or self._calls.closed:
                 raise
         with outside_runs():
             self._serving = asyncio.create_task(self._serve())
@@ -188,14 +189,14 @@ class Worker:
             if watching.done():
                 watching.result()
             free = self._concurrency - sum(each.needs_worker for each in self._executions.values())
-            if self._has_work and free > 0:
+            if self._unanswered is not None or (self._has_work and free > 0):
                 try:
                     await self._claim(min(free, CLAIMED_AT_ONCE), writer)
                     failures = 0
                 except TallystickError as error:
                     if isinstance(error, Refused) or self._calls.closed:
                         raise
-                    self._has_work, failures = True, failures + 1
+                    failures += 1
                     await asyncio.sleep(wait_s(failures, self._calls.runtime.rng))
                 continue
             for execution in self._executions.values() if self._has_work else ():
@@ -241,7 +242,7 @@ class Worker:
 
     async def _execute(self, execution: Execution, lease: ClaimedLease, pauses: PauseGrants) -> None:
         try:
-            async with pauses.granting(execution.gate):
+            async with pauses.granting(execution.gate, is_claimed=True):
                 await execution.execute()
         except TallystickError as error:
             logger.warning("run %s of agent %s is left to be recovered: %s", execution.id, execution.agent[1], error)

@@ -100,7 +100,7 @@ async def test_finally_does_not_clean_up_while_the_run_only_waits(cluster, clien
     async with client.worker(deploying):
         run = await client.agent("a").start(deploying)
         await has_status(run, "waiting")
-        await client.answer((await run.info()).questions[0], True)
+        await client.answer((await run.info()).questions[0], value=True)
         await run.result()
     assert (happened, pitfalls(caplog)) == (["sandbox started", "deployed", "sandbox removed"], [])
     with pytest.raises(TimeoutError):
@@ -148,7 +148,7 @@ async def test_a_step_with_a_long_name_can_emit(cluster, client):
         assert await output_of(await client.agent("a").start(fetching)) == [("value", "fetching"), ("end", "done")]
 
 
-KEY = "sk-ant-api03-" + "Ab3dEf6h" * 11
+KEY = "AKIA" + "IOSFODNN7EXAMPLE"
 
 
 @tallystick.workflow

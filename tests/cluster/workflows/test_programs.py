@@ -1,0 +1,220 @@
+"""Workflows as programs use them: on a real folder, with the blocking client, threads, signals and a second process."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+from pydantic import BaseModel
+
+import tallystick
+import tallystick.sync
+from tallystick import Invalid, RunCancelled, ops
+from tallystick.workflows import execution
+from tests.wait import WITHIN_S, until_sync
+
+pytestmark = pytest.mark.slow
+
+happened: list[object] = []
+clients: list[tallystick.sync.SyncClient] = []
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("workflows") / "store"
+    with tallystick.sync.connect(path, timeout_s=60) as keeping_the_node:
+        keeping_the_node.agent("any").get_state()
+        yield path
+
+
+@pytest.fixture
+def client(folder, monkeypatch):
+    monkeypatch.setattr(execution, "WAITING_S", 0.05)
+    happened.clear()
+    with tallystick.sync.connect(folder, timeout_s=60) as connected:
+        yield connected
+
+
+@tallystick.step
+def note(what):
+    happened.append(what)
+    tallystick.emit(what)
+    return what
+
+
+class Order(BaseModel):
+    items: list[str]
+    text: str = ""
+
+
+@tallystick.step
+def count(item, state):
+    state[item] = state.get(item, 0) + 1
+
+
+@tallystick.workflow
+def packing(agent, item):
+    return item.upper()
+
+
+@tallystick.workflow
+def ordering(agent, order: Order) -> Order:
+    with agent.executor(2) as pool:
+        list(pool.map(count, order.items))
+    try:
+        other = clients[0]  # a global client, as a web application has one
+        children = [other.agent(f"packer/{item}").start(packing, item) for item in order.items]
+        extra = note(agent.receive())
+        agent.sleep(0.2)
+        return Order(items=[*(child.result() for child in children), extra], text=order.text * 2)
+    finally:
+        agent.append(ops.increment("/closed", 1))
+
+
+def test_a_plain_function_keeps_its_way_through_threads_children_and_suspensions(client, folder, caplog):
+    agent = client.agent("shop")
+    with tallystick.sync.connect(folder) as other, client.worker(ordering, packing, concurrency=1):
+        clients[:] = [other]
+        run = agent.start(ordering, Order(items=["a", "b"], text="x" * 400_000))
+        until_sync(lambda: run.status() == "waiting")
+        agent.send("bag")
+        assert run.result(timeout_s=WITHIN_S) == Order(items=["A", "B", "bag"], text="x" * 800_000)
+    assert [(event.kind, event.value) for event in run.output()] == [("value", "bag"), ("end", "done")]
+    assert (agent.get_state(), happened) == ({"a": 1, "b": 1, "closed": 1}, ["bag"])
+    assert [each.parent.id for each in client.runs(prefix="packer/")] == [run.id] * 2
+    assert caplog.messages == []
+    until_sync(lambda: all(each.name != "tallystick-run" for each in threading.enumerate()))
+
+
+@tallystick.step
+def talk():
+    while True:
+        tallystick.emit("word")
+        time.sleep(0.01)
+
+
+@tallystick.workflow
+def cancellable(agent, where):
+    try:
+        note("booked")
+        talk() if where == "step" else agent.receive()
+    except tallystick.Cancelled:
+        note("undone")
+        agent.sleep(0.2)
+        note("apologized")
+        raise
+
+
+@pytest.mark.parametrize("where", ["step", "wait"])
+def test_a_plain_function_gets_cancelled_once_and_cleans_up(client, where):
+    with client.worker(cancellable):
+        run = client.agent(f"cancelled/{where}").start(cancellable, where)
+        until_sync(lambda: run.status() == "waiting" if where == "wait" else happened)
+        if where == "step":
+            next(event for event in run.output() if event.value == "word")
+        run.cancel()
+        with pytest.raises(RunCancelled):
+            run.result(timeout_s=WITHIN_S)
+    assert happened == ["booked", "undone", "apologized"]
+
+
+@tallystick.workflow
+def computing(agent, where):
+    def compute():
+        time.sleep(0.4)
+        agent.send("computed")
+
+    with agent.executor() as pool:
+        first, second = (compute, agent.receive) if where == "pool" else (agent.receive, compute)
+        other = pool.submit(first)
+        return second() or other.result()
+
+
+@pytest.mark.parametrize("where", ["pool", "function"])
+def test_a_run_is_not_suspended_while_one_of_its_threads_computes(client, where):
+    with client.worker(computing):
+        assert client.agent(f"computing/{where}").start(computing, where).result(timeout_s=10) == "computed"
+
+
+@tallystick.workflow
+def drawing(agent, has_keys):
+    together = threading.Barrier(2)
+
+    def draw(name):
+        together.wait()
+        return agent.random_id(key=name if has_keys else "")
+
+    with agent.executor(2) as pool:
+        happened.append(list(pool.map(draw, "ab")))
+    agent.sleep(0.5)
+
+
+def test_equal_calls_of_parallel_threads_need_a_key(client):
+    with pytest.raises(Invalid, match="Give each a `key`"):
+        client.agent("drawing").run(drawing, has_keys=False)
+    client.agent("drawing").run(drawing, has_keys=True)
+    assert happened == [happened[0]] * len(happened)
+
+
+@tallystick.workflow
+async def threaded(agent):
+    listener = asyncio.create_task(agent.receive())
+    await asyncio.to_thread(time.sleep, 0.3)
+    listener.cancel()
+    return await asyncio.to_thread(note, "from a thread")
+
+
+async def test_a_test_of_a_workflow_needs_only_the_shared_cluster(tallystick_async_shared_cluster, monkeypatch):
+    monkeypatch.setattr(execution, "WAITING_S", 0.05)
+    async with tallystick_async_shared_cluster.connect() as client:
+        assert await asyncio.wait_for(client.agent("a").run(threaded), WITHIN_S) == "from a thread"
+
+
+PROGRAM = """
+import sys, time
+import tallystick, tallystick.sync
+
+@tallystick.step(name="first")
+def first():
+    return "of the first process"
+
+@tallystick.step(name="second")
+def second():
+    print("in the step", flush=True)
+    time.sleep(600)
+
+@tallystick.workflow(name="two steps")
+def two_steps(agent):
+    return [first(), second()]
+
+with tallystick.sync.connect(sys.argv[1], timeout_s=60) as client:
+    client.agent(sys.argv[2]).run(two_steps, ttl_s=600)
+"""
+
+
+@tallystick.workflow(name="two steps")
+def two_steps(agent):
+    return [tallystick.step(name=name)(lambda: "of the second process")() for name in ("first", "second")]
+
+
+@pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGINT], ids=lambda each: each.name)
+def test_the_run_of_a_program_that_is_ended_continues_without_waiting_for_its_lease(client, folder, ending):
+    command = [sys.executable, "-c", f"import signal; signal.signal(2, signal.default_int_handler){PROGRAM}"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*command, folder, ending.name], **pipes) as program:
+        try:
+            assert program.stdout.readline() == "in the step\n"
+            with client.worker(two_steps):
+                (info,) = client.runs(agent=ending.name)
+                program.send_signal(ending)
+                result = client.agent(info.agent).get_run(info.id).result(timeout_s=WITHIN_S)
+            errors = program.communicate(timeout=WITHIN_S)[1]
+        finally:
+            program.kill()
+    assert result == ["of the first process", "of the second process"]
+    assert errors.count("Traceback") == (ending is signal.SIGINT)
