@@ -33,6 +33,11 @@ class RunStep(NamedTuple):
     number: int
     label: str
 
+    @property
+    def is_of_workflow(self) -> bool:
+        """Whether the run is one of a workflow. Its identity is then the run's token, and its number means nothing."""
+        return self.number == _NUMBERS
+
 
 def run_step_of(name: str) -> RunStep | None:
     """Return the parts of a step's name, or None if the step does not belong to one run."""

@@ -138,6 +138,7 @@ class Restored:
         old_cluster_id: cluster of the backup, or empty if unknown.
         has_documents: whether the backup contained documents.
         access: None if it contained no access rules.
+        holds_runs: whether runs and schedules don't start until they are resumed.
     """
 
     id: RestoreId
@@ -146,6 +147,7 @@ class Restored:
     old_cluster_id: str
     has_documents: bool
     access: RestoredAccess | None = None
+    holds_runs: bool = False
 
 
 def restore(
@@ -294,8 +296,9 @@ def _prepare(
             raise StorageError(f"{source} was restored too many times: {applied.outcome}")
         database.checkpoint()
         position, agents = database.position, database.reads.agent_count
+        holds_runs = database.reads.workflows.is_paused
     _begin_journal(making / JOURNAL_NAME, index, term)
-    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access)
+    return Restored(replace(restore_id, digest=digest), position, agents, "", has_documents, access, holds_runs)
 
 
 def _raise_epochs(path: Path, time_unix_ms: int) -> None:

@@ -59,16 +59,16 @@ class Connection:
         client = self._open(self.endpoints, self.consistency, actor=actor, pinned=False)
         is_for_person = sys.stderr.isatty() or not self.endpoints_given
         if is_for_person and self.timeout_s > _COMPLETE_S and folder_from(self.endpoints) is None:
-            asyncio.get_running_loop().call_later(_NOTICE_S, self._notice_if_waiting, client)
+            trying = f"trying for {self.timeout_s:g} s"
+            asyncio.get_running_loop().call_later(_NOTICE_S, self.notice_if_unreachable, client, trying)
         return client
 
-    def _notice_if_waiting(self, client: tallystick.Client) -> None:
+    def notice_if_unreachable(self, client: tallystick.Client, trying: str) -> None:
         """Say why the command is silent. It keeps trying, since the nodes may be starting."""
         calls = client._calls  # noqa: SLF001
         if not calls.closed and not any(endpoint.is_connected() for endpoint in calls.endpoints.all()):
             click.echo(
-                f"no node answers at {printable(self.endpoints)} yet; trying for {self.timeout_s:g} s. "
-                "`tallystick dev` starts a cluster.",
+                f"no node answers at {printable(self.endpoints)} yet; {trying}. `tallystick dev` starts a cluster.",
                 err=True,
             )
 
@@ -76,15 +76,26 @@ class Connection:
         """Return a client for unrelated requests: its writes don't record its reads, and it may stay unused."""
         return self._open(self.endpoints, self.consistency, actor=actor, pinned=False, observe=False)
 
+    def open_for_worker(self, *, actor: str) -> tallystick.Client:
+        """Return a client as a program has it: if its folder has no store yet, it creates one."""
+        return self._open(self.endpoints, self.consistency, actor=actor, pinned=False, create=True)
+
     def open_node(self, endpoint: str) -> tallystick.Client:
         """Return a client that uses only this node. Its reads see everything that its session has seen."""
         return self._open(endpoint, tallystick.Consistency.SESSION, actor="", pinned=True)
 
     def _open(
-        self, endpoints: str, consistency: tallystick.Consistency, *, actor: str, pinned: bool, observe: bool = True
+        self,
+        endpoints: str,
+        consistency: tallystick.Consistency,
+        *,
+        actor: str,
+        pinned: bool,
+        observe: bool = True,
+        create: bool = False,
     ) -> tallystick.Client:
         folder = folder_from(endpoints)
-        if folder is not None and not is_store(folder):
+        if folder is not None and not create and not is_store(folder):
             raise CliError(
                 f"there is no store in {folder}",
                 ExitCode.REFUSED,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from datetime import datetime
 from enum import Enum
 from typing import Any, Final, TypeAlias, cast
 
@@ -30,6 +31,8 @@ from tallystick import (
     Question,
     RetentionEvent,
     Revision,
+    RunInfo,
+    ScheduleInfo,
     Schema,
     SchemaEvent,
     Snapshot,
@@ -63,6 +66,8 @@ def fields(value: object, **renamed: str | None) -> Record:
 def _plain(content: object) -> object:
     if isinstance(content, bytes):
         return content.hex()
+    if isinstance(content, datetime):
+        return clock(content)
     return str(content) if isinstance(content, (Revision, Subject, Enum)) else content
 
 
@@ -177,6 +182,22 @@ def step(found: Step) -> Record:
 def question(found: Question) -> Record:
     """Convert an open question."""
     return {**fields(found, asked_unix_ms=None), "asked": clock(found.asked)}
+
+
+def run(info: RunInfo) -> Record:
+    """Convert a run in a list."""
+    names = {"parent": info.parent and info.parent._asdict(), "awaited": [each._asdict() for each in info.awaited]}
+    return {**fields(info, arguments=None, result=None, error=None), **names}
+
+
+def whole_run(info: RunInfo) -> Record:
+    """Convert a run with its arguments, and its result or error."""
+    return {**run(info), "arguments": info.arguments, "result": info.result, "error": info.error or None}
+
+
+def schedule(info: ScheduleInfo) -> Record:
+    """Convert a schedule."""
+    return {**fields(info), "last_run": info.last_run or None}
 
 
 def summary(decided: DecidedMutation, limit: int) -> str:

@@ -5,13 +5,22 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import sys
-from collections.abc import Sequence
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
+import tallystick
+from tallystick._util.printable import printable
 from tallystick.schemas import Known, SchemaKnowledge, Upcaster
+from tallystick_node.cli.errors import CliError, ExitCode
+
+if TYPE_CHECKING:
+    from tallystick import Workflow
 
 
 def load_upcasters(text: str) -> list[SchemaKnowledge]:
@@ -41,31 +50,85 @@ def load_model(text: str) -> object:
     return _attribute(module, name)
 
 
+def load_workflows(texts: Sequence[str]) -> list[Workflow[Any]]:
+    """Return the workflows that modules define or import, or those with the given names.
+
+    Raises:
+        click.BadParameter: a module or name does not exist, or a module can't be imported.
+        CliError: a module has no workflow, or two workflows have the same name.
+    """
+    by_name: dict[str, Workflow[Any]] = {}
+    for text in texts:
+        module, name = _module(text)
+        found = list(_workflows_in(_attribute(module, name) if name else module))
+        if not found:
+            advice = "Decorate a function with @tallystick.workflow, at the top level of the module."
+            raise CliError(f"{text} has no workflow", ExitCode.USAGE, advice)
+        for each in found:
+            if (other := by_name.setdefault(each.name, each)) is not each:
+                places = f"one in {other.function.__module__} and one in {each.function.__module__}"
+                advice = "Give one of them another name, with @tallystick.workflow(name=...)."
+                raise CliError(f"two workflows have the name {each.name!r}, {places}", ExitCode.USAGE, advice)
+    return list(by_name.values())
+
+
+def _workflows_in(start: object) -> Iterator[Workflow[Any]]:
+    """Yield a workflow, or those of a module and of the modules that it has imported as a whole."""
+    left, seen = [start], set()
+    while left:
+        item = left.pop()
+        # Libraries have lazy modules and proxies, which `vars` and `isinstance` would set off.
+        if issubclass(type(item), tallystick.Workflow):
+            yield cast("Workflow[Any]", item)
+        elif issubclass(type(item), ModuleType) and id(item) not in seen:
+            seen.add(id(item))
+            left += object.__getattribute__(item, "__dict__").values()
+
+
 def _module(text: str) -> tuple[ModuleType, str]:
     module_name, _, name = text.partition(":")
-    if module_name.endswith(".py"):
-        return _file(Path(module_name)), name
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)
     try:
-        return importlib.import_module(module_name), name
-    except (ImportError, SyntaxError) as error:
-        raise click.BadParameter(f"{module_name}: {error}") from error
+        return _file(Path(module_name)) if module_name.endswith(".py") else importlib.import_module(module_name), name
+    except click.BadParameter:
+        raise
+    except (Exception, SystemExit) as error:  # The module's code can raise anything.
+        frames = traceback.extract_tb(error.__traceback__)
+        own = [frame for frame in frames if frame.filename != __file__ and "importlib" not in frame.filename]
+        if own:
+            click.echo(printable("".join(traceback.format_list(own))), err=True, nl=False)
+        kind = "" if isinstance(error, ImportError | SyntaxError) else f"{type(error).__name__}: "
+        raise click.BadParameter(printable(f"{module_name}: {kind}{error}")) from error
 
 
 def _file(path: Path) -> ModuleType:
+    if not path.is_file():
+        raise click.BadParameter(f"{path} is not a Python file")
+    sys.path.insert(0, str(path.parent.resolve()))
+    if name := _importable_name(path.resolve()):  # Another module may import it too, and its code must run only once.
+        return importlib.import_module(name)
     spec = importlib.util.spec_from_file_location(path.stem, path)
-    if spec is None or spec.loader is None or not path.is_file():
+    if spec is None or spec.loader is None:
         raise click.BadParameter(f"{path} is not a Python file")
     module = importlib.util.module_from_spec(spec)
     sys.modules.setdefault(path.stem, module)
-    sys.path.insert(0, str(path.parent.resolve()))
-    try:
-        spec.loader.exec_module(module)
-    except (ImportError, SyntaxError) as error:
-        raise click.BadParameter(f"{path}: {error}") from error
+    spec.loader.exec_module(module)
     return module
+
+
+def _importable_name(path: Path) -> str:
+    """Return the name under which `import` finds a file, or "". A file of a package gets the package's name too."""
+    names = [path.stem]
+    if path.is_relative_to(Path.cwd()) and (path.parent / "__init__.py").is_file():
+        names.insert(0, ".".join(path.relative_to(Path.cwd()).with_suffix("").parts).removesuffix(".__init__"))
+    for name in names:
+        with suppress(ModuleNotFoundError, ValueError):
+            spec = importlib.util.find_spec(name)
+            if spec is not None and spec.origin and Path(spec.origin).resolve() == path:
+                return name
+    return ""
 
 
 def _attribute(module: ModuleType, name: str) -> object:

@@ -26,7 +26,7 @@ from tallystick_node.cli.key_options import recovery_key, store_key, with_store_
 from tallystick_node.cli.output import pluralize, write_json
 from tallystick_node.cli.serve import setting_options
 from tallystick_node.cli.storage_access import master_key, storage_exit_code
-from tallystick_node.cli.store_folder import new_restore_id, restore_store, show_access, stopped_data
+from tallystick_node.cli.store_folder import new_restore_id, restore_store, show_restored, stopped_data
 from tallystick_node.config.loading import load
 from tallystick_node.config.settings import SETTINGS
 from tallystick_node.config.values import NodeConfig
@@ -111,6 +111,8 @@ def restore(
 
     Access rules are restored without their tokens. A store in a folder gets no rules.
 
+    Runs and schedules of workflows are held until `tallystick run resume`.
+
     The folder is encrypted if the settings have encryption_key; that of a store, if TALLYSTICK_STORE_KEY is set.
     """
     if keep_tokens and store is not None:
@@ -140,7 +142,7 @@ def _restore_store(source: Path, store: Path, given: Mapping[str, object], keys:
         write_json({"store": str(store), **_record(restored)})
     else:
         click.echo(printable(f"Restored into {store}: {_content(restored)}."))
-        show_access(restored.access)
+        show_restored(restored)
 
 
 def _restore_node(
@@ -179,7 +181,7 @@ def _show(restored: Restored, config: NodeConfig, *, as_json: bool) -> None:
         return
     where = f"node {config.node_id} of cluster {config.cluster_id} in {config.data_folder}"
     click.echo(printable(f"Restored {where}: {_content(restored)}."))
-    show_access(restored.access)
+    show_restored(restored)
 
 
 def _record(restored: Restored) -> dict[str, object]:
@@ -187,6 +189,7 @@ def _record(restored: Restored) -> dict[str, object]:
         "revision": str(Revision(restored.id.group, restored.position)),
         "agents": restored.agents,
         "documents": restored.has_documents,
+        "holds_runs": restored.holds_runs,
         "old_cluster_id": restored.old_cluster_id,
         "access": None if restored.access is None else dataclasses.asdict(restored.access),
     }

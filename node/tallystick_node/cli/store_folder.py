@@ -70,7 +70,7 @@ def restore_nodes(backup: Path, nodes: Sequence[LocalNode], cluster_id: str) -> 
         CliError: the backup is damaged, or programs use it.
     """
     members = Members.of(Member(node.node_id, node.client_endpoint, node.peer_endpoint) for node in nodes)
-    restore_id, access = new_restore_id(), None
+    restore_id, restored = new_restore_id(), None
     with stopped_data(backup) as source:
         for node in nodes:
             try:
@@ -88,8 +88,9 @@ def restore_nodes(backup: Path, nodes: Sequence[LocalNode], cluster_id: str) -> 
                 raise CliError(str(error), ExitCode.USAGE, advice) from error
             except StorageError as error:
                 raise CliError(str(error), storage_exit_code(error)) from error
-            restore_id, access = restored.id, restored.access
-    show_access(access)
+            restore_id = restored.id
+    if restored is not None:
+        show_restored(restored)
 
 
 def restore_store(source: Path, folder: Path, keys: RestoreKeys | None = None) -> Restored:
@@ -110,7 +111,15 @@ def restore_store(source: Path, folder: Path, keys: RestoreKeys | None = None) -
     )
 
 
-def show_access(access: RestoredAccess | None) -> None:
+def show_restored(restored: Restored) -> None:
+    """Print what became of the backup's access rules and runs."""
+    _show_access(restored.access)
+    if restored.holds_runs:
+        click.echo("Runs and schedules are held, since they may have finished after the backup was taken.")
+        click.echo("  Look at `tallystick run list`, cancel what must not happen again, then `tallystick run resume`.")
+
+
+def _show_access(access: RestoredAccess | None) -> None:
     """Print it; nothing for a backup without rules."""
     if access is None:
         return

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import aclosing
+from typing import TYPE_CHECKING
 
 import click
+from rich.table import Table
 from rich.text import Text
 
 from tallystick import Step, StepStatus
@@ -19,6 +21,9 @@ from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
+
+if TYPE_CHECKING:
+    from tallystick import Client
 
 _WIDTH = 80
 _HEAD = ("step", "status", "attempt", "by", "begun", "ended", "result")
@@ -70,13 +75,34 @@ async def _show(connection: Connection, name: str, branch: str, status: str | No
             if status in (None, step.status):
                 more = len(newest) == limit
                 (heapq.heappushpop if more else heapq.heappush)(newest, (step.begun_seq, step))
-    groups = _by_run([step for _, step in sorted(newest)])
+        ordered = [step for _, step in sorted(newest)]
+        groups = _by_run(ordered, await _workflow_titles(client, name, ordered))
     for title, steps in groups or [("", [])]:
         if title or len(groups) > 1:
             console().print(Text(title or "outside runs", style="bold"))
-        console().print(table(_HEAD, [_row(step) for step in steps]))
+        console().print(step_table(steps))
     if more:
         click.echo(f"more steps exist; raise --limit (now {limit})", err=True)
+
+
+async def _workflow_titles(client: Client, agent: str, steps: Sequence[Step]) -> dict[str, str]:
+    """Return the titles of the workflows' runs that have these steps, by the identity in the steps' names."""
+    wanted = {run.identity for step in steps if (run := run_step_of(step.name)) and run.is_of_workflow}
+    titles = {each: f"run {each[:_DIGEST_CHARS]} of a workflow" for each in wanted}
+    if wanted:
+        async with aclosing(client.runs(agent=agent)) as runs:
+            async for info in runs:
+                if (identity := info.steps_prefix.split(":")[2]) in wanted:
+                    titles[identity] = one_line(f"run {info.id} of workflow {info.workflow}, {info.status}")
+                    wanted.remove(identity)
+                if not wanted:
+                    break
+    return titles
+
+
+def step_table(steps: Sequence[Step]) -> Table:
+    """Return a table with a row for each step."""
+    return table(_HEAD, [_row(step) for step in steps])
 
 
 def shortened(text: str) -> str:
@@ -141,19 +167,20 @@ def _row(step: Step) -> list[Text]:
     ]
 
 
-def _by_run(steps: Sequence[Step]) -> list[tuple[str, list[Step]]]:
+def _by_run(steps: Sequence[Step], titles: Mapping[str, str]) -> list[tuple[str, list[Step]]]:
     """Return the title and the steps of each run, in the order in which the runs began.
 
     Steps outside runs that follow each other form a group whose title is "".
 
     Args:
         steps: in the order in which they began.
+        titles: those of the runs of workflows.
     """
     groups: dict[str | int, list[Step]] = {}
     key: str | int = 0
     for step, run in zip(steps, _runs(steps), strict=True):
         if run is not None:
-            key = f"run {run.identity[:_DIGEST_CHARS]}, number {run.number}"
+            key = titles.get(run.identity) or f"run {run.identity[:_DIGEST_CHARS]}, number {run.number}"
         elif isinstance(key, str):
             key = len(groups)
         groups.setdefault(key, []).append(step)

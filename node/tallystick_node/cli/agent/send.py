@@ -1,0 +1,41 @@
+"""`tallystick agent send`: adds a message to the inbox of an agent."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+
+import click
+
+from tallystick import JSON, Undecided
+from tallystick._util.printable import one_line
+from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.json_input import read_value
+from tallystick_node.cli.output import write_json
+
+
+@click.command()
+@AGENT
+@click.argument("message")
+@click.option("--key", metavar="KEY", help="A second message with the same key is dropped.")
+@connection_options
+def send(connection: Connection, name: str, message: str, key: str | None) -> None:
+    """Send a message to an agent's inbox.
+
+    MESSAGE is JSON, or else text. It stays in the inbox until a workflow of the agent calls `receive`.
+    """
+    asyncio.run(send_one(connection, name, read_value(message)[0], key or uuid.uuid4().hex))
+
+
+async def send_one(connection: Connection, name: str, message: JSON, key: str) -> None:
+    """Send a message, and say so."""
+    async with connection.open() as client:
+        try:
+            await client.agent(name).send(message, key=key)
+        except Undecided as error:
+            raise CliError(str(error), ExitCode.UNDECIDED, f"Repeat the command with --key {key}.") from error
+    if connection.as_json:
+        write_json({"agent": name, "key": key})
+    else:
+        click.echo(one_line(f"sent to {name}"))

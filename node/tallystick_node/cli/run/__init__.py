@@ -1,0 +1,20 @@
+"""`tallystick run`: the commands for the runs of workflows."""
+
+from __future__ import annotations
+
+import click
+
+from tallystick_node.cli.errors import Group
+from tallystick_node.cli.run import control, listing, output
+
+
+@click.group(cls=Group)
+def run() -> None:
+    """Start, inspect, cancel and retry runs of workflows."""
+
+
+for _command in (
+    *(listing.list_runs, listing.show, output.output),
+    *(control.start, control.cancel, control.retry, control.resume),
+):
+    run.add_command(_command)

@@ -1,0 +1,208 @@
+"""`tallystick run start | cancel | retry | resume`: the commands that change runs."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from tallystick import JSON, Denied, RunInfo, RunStatus, Undecided
+from tallystick._util.printable import one_line, printable
+from tallystick_node.cli import json_records
+from tallystick_node.cli.connection import AGENT, Connection, connection_options
+from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.json_input import read_value
+from tallystick_node.cli.output import indented_json, write_json
+from tallystick_node.cli.run.listing import RUN_ID, check_done, describe
+from tallystick_node.cli.units import parse_time, read_duration
+
+if TYPE_CHECKING:
+    from tallystick import RunHandle
+
+_OPTIONS_OF_START: Final = frozenset({"id", "at", "timeout", "if_busy"})
+_NOTICE_S: Final = 6.0
+"""After this long, a command that waits says why. By then the store knows whether any worker takes the run."""
+
+
+def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[str]) -> dict[str, JSON]:
+    keywords: dict[str, JSON] = {}
+    for text in texts:
+        name, equals, value = text.partition("=")
+        if not (name and equals):
+            raise click.BadParameter("write NAME=VALUE", ctx, param)
+        if name in _OPTIONS_OF_START:
+            raise click.BadParameter(f"no workflow has a parameter {name!r}: use the command's option", ctx, param)
+        if name in keywords:
+            raise click.BadParameter(f"{name!r} is given twice", ctx, param)
+        keywords[name] = read_value(value)[0]
+    return keywords
+
+
+@click.command()
+@AGENT
+@click.argument("workflow")
+@click.argument("arguments", metavar="[ARGUMENT]...", nargs=-1)
+@click.option(
+    "--kwarg", "keywords", metavar="NAME=VALUE", multiple=True, callback=_read_keywords,
+    help="A keyword argument. May be repeated.",
+)  # fmt: skip
+@click.option("--id", "run_id", metavar="ID", help="Id of the run. The same id returns the same run.")
+@click.option("--at", metavar="TIME", help="When the run is due: ISO 8601, UTC by default.")
+@click.option("--in", "delay_s", metavar="DURATION", callback=read_duration, help="The run is due after this: 10m.")
+@click.option(
+    "--run-timeout", "limit_s", metavar="DURATION", callback=read_duration,
+    help="Cancel the run if it has not ended this long after a worker first took it: 1h.",
+)  # fmt: skip
+@click.option(
+    "--if-busy", type=click.Choice(["queue", "reject", "interrupt"]), default="queue", show_default=True,
+    help="What happens if the agent has a run that is due or has begun.",
+)  # fmt: skip
+@click.option("--wait", is_flag=True, help="Wait until the run has ended, and print its result.")
+@connection_options
+def start(
+    connection: Connection,
+    name: str,
+    workflow: str,
+    arguments: Sequence[str],
+    keywords: Mapping[str, JSON],
+    run_id: str | None,
+    at: str | None,
+    delay_s: int,
+    limit_s: int,
+    if_busy: str,
+    *,
+    wait: bool,
+) -> None:
+    """Start a run of a workflow for an agent, and print its id.
+
+    Each ARGUMENT and VALUE is JSON, or else text. A worker executes the run: see `tallystick work`.
+    """
+    if at is not None and delay_s:
+        raise click.UsageError("use only one of --at and --in")
+    options = {
+        "id": uuid.uuid4().hex[-20:] if run_id is None else run_id,
+        "at": (delay_s or None) if at is None else parse_time(at),
+        "timeout": limit_s or None,
+        "if_busy": if_busy,
+    }
+    values = [read_value(each)[0] for each in arguments]
+    asyncio.run(_start(connection, name, workflow, values, {**keywords, **options}, wait=wait))
+
+
+async def _start(
+    connection: Connection, name: str, workflow: str, values: Sequence[JSON], options: Mapping[str, Any], *, wait: bool
+) -> None:
+    async with connection.open() as client:
+        try:
+            handle: RunHandle[JSON] = await client.agent(name).start(workflow, *values, **options)
+        except Undecided as error:
+            raise CliError(str(error), ExitCode.UNDECIDED, f"Repeat the command with --id {options['id']}.") from error
+        if not wait:
+            if connection.as_json:
+                write_json({"agent": name, "id": handle.id})
+            else:
+                click.echo(one_line(handle.id))
+            return
+        click.echo(one_line(f"waiting for run {handle.id} of agent {name}"), err=True)
+        run = await _ended(handle)
+    if connection.as_json:
+        write_json(json_records.whole_run(run))
+    elif run.status is RunStatus.DONE:
+        click.echo(printable(run.result if isinstance(run.result, str) else indented_json(run.result)))
+    check_done(run)
+
+
+async def _ended(handle: RunHandle[JSON]) -> RunInfo:
+    """Wait for the end of a run. If that takes long, say once what it waits for."""
+    timeout_s: float | None = _NOTICE_S
+    while True:
+        try:
+            await handle.result(timeout_s=timeout_s)
+        except Exception:  # The run's own error can be of any class, so only its status tells it from others.
+            run = await handle.info()
+            if run.status.has_ended:
+                return run
+            if timeout_s is None:
+                raise
+            if run.detail:
+                click.echo(describe(run), err=True)
+            timeout_s = None
+        else:
+            return await handle.info()
+
+
+@click.command()
+@AGENT
+@RUN_ID
+@click.option("--force", is_flag=True, help="End the runs at once, without their workers. Nothing is cleaned up.")
+@connection_options
+def cancel(connection: Connection, name: str, run_id: str, *, force: bool) -> None:
+    """Cancel a run and its children.
+
+    A queued run ends at once. A run that has begun ends when a worker has run its cleanup.
+    """
+    asyncio.run(_cancel(connection, name, run_id, force=force))
+
+
+async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool) -> None:
+    async with connection.open() as client:
+        handle = client.agent(name).get_run(run_id)
+        await handle.cancel(force=force)
+        run = await _report(connection, handle)
+    if run is not None and not run.status.has_ended and not connection.as_json:
+        click.echo("It ends when a worker has run its cleanup. --force ends it without a worker.")
+
+
+@click.command()
+@AGENT
+@RUN_ID
+@connection_options
+def retry(connection: Connection, name: str, run_id: str) -> None:
+    """Queue a failed run again.
+
+    It keeps the results of its steps, and forgets only the error that ended it.
+    """
+    asyncio.run(_retry(connection, name, run_id))
+
+
+async def _retry(connection: Connection, name: str, run_id: str) -> None:
+    async with connection.open() as client:
+        handle = client.agent(name).get_run(run_id)
+        await handle.retry()
+        await _report(connection, handle)
+
+
+async def _report(connection: Connection, handle: RunHandle[JSON]) -> RunInfo | None:
+    """Print the status of a run after a change, and return the run if the caller may read it."""
+    run = None
+    with suppress(Denied):  # The change was made, and `write` doesn't include `read`.
+        run = await handle.info()
+    if connection.as_json:
+        write_json({"agent": handle.agent, "id": handle.id, "status": run and run.status.value})
+    else:
+        click.echo(describe(run) if run else one_line(f"changed run {handle.id} of agent {handle.agent}"))
+    return run
+
+
+@click.command()
+@connection_options
+def resume(connection: Connection) -> None:
+    """Let the runs and schedules of a restored store start again.
+
+    A restore holds them in all namespaces, since they may have finished after the backup was taken. First cancel those
+    that must not happen again.
+    """
+    asyncio.run(_resume(connection))
+
+
+async def _resume(connection: Connection) -> None:
+    async with connection.open() as client:
+        were_held = await client.resume_runs()
+    if connection.as_json:
+        write_json({"were_held": were_held})
+    else:
+        click.echo("Runs and schedules start again." if were_held else "Runs and schedules were not held.")

@@ -1,0 +1,159 @@
+"""`tallystick run list | show`: what the store knows of runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Final
+
+import click
+from rich.text import Text
+
+from tallystick import NotFound, RunInfo, RunStatus, Step
+from tallystick._util.printable import one_line
+from tallystick.runs.identity import ONCE
+from tallystick_node.cli import json_records
+from tallystick_node.cli.agent.steps import step_table
+from tallystick_node.cli.connection import AGENT, Connection, complete_agent, connection_options
+from tallystick_node.cli.errors import CliError, ExitCode
+from tallystick_node.cli.output import cell, clock, compact_json, console, table, time_cell, write_json
+
+if TYPE_CHECKING:
+    from tallystick import Agent
+
+RUN_ID: Final = click.argument("run_id", metavar="ID")
+
+_HEAD: Final = ("agent", "id", "workflow", "status", "created", "ended", "detail")
+_STYLES: Final = {RunStatus.RUNNING: "yellow", RunStatus.DONE: "green", RunStatus.FAILED: "red"}
+_VALUE_CHARS: Final = 2000
+
+
+@click.command("list")
+@click.option(
+    "--status", "statuses", type=click.Choice([each.value for each in RunStatus]), multiple=True,
+    help="Only runs with this status. May be repeated.",
+)  # fmt: skip
+@click.option("--workflow", default="", metavar="NAME", help="Only runs of this workflow.")
+@click.option("--agent", default="", metavar="AGENT", shell_complete=complete_agent, help="Only runs of this agent.")
+@click.option("--prefix", default="", help="Only runs of the agents whose names begin with this.")
+@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of runs.")
+@connection_options
+def list_runs(
+    connection: Connection, statuses: Sequence[str], workflow: str, agent: str, prefix: str, limit: int
+) -> None:
+    """List runs, the newest first. With --json: JSON Lines."""
+    if agent and prefix:
+        raise click.UsageError("use only one of --agent and --prefix")
+    asyncio.run(_list(connection, statuses, workflow, agent, prefix, limit))
+
+
+async def _list(
+    connection: Connection, statuses: Sequence[str], workflow: str, agent: str, prefix: str, limit: int
+) -> None:
+    rows, count = [], 0
+    async with (
+        connection.open() as client,
+        aclosing(client.runs(status=statuses, workflow=workflow, agent=agent, prefix=prefix)) as runs,
+    ):
+        async for run in runs:
+            if (count := count + 1) > limit:
+                break
+            if connection.as_json:
+                write_json(json_records.run(run), indent=False)
+            else:
+                rows.append(_row(run))
+    if not connection.as_json:
+        console().print(table(_HEAD, rows))
+    if count > limit:
+        click.echo(f"more runs exist; raise --limit (now {limit})", err=True)
+
+
+def _row(run: RunInfo) -> list[Text]:
+    return [
+        *map(cell, (run.agent, run.id, run.workflow)),
+        cell(run.status, _STYLES.get(run.status, "")),
+        time_cell(run.created),
+        cell("-") if run.ended is None else time_cell(run.ended),
+        cell(run.detail),
+    ]
+
+
+@click.command()
+@AGENT
+@RUN_ID
+@connection_options
+def show(connection: Connection, name: str, run_id: str) -> None:
+    """Show a run with its steps, usage, and result or error.
+
+    If the run is not running, this says why.
+    """
+    asyncio.run(_show(connection, name, run_id))
+
+
+async def _show(connection: Connection, name: str, run_id: str) -> None:
+    async with connection.open() as client:
+        agent = client.agent(name)
+        run = await agent.get_run(run_id).info()
+        steps = await _steps(agent, run)
+    if connection.as_json:
+        write_json({**json_records.whole_run(run), "steps": [json_records.step(step) for step in steps]})
+        return
+    out = console()
+    out.print(cell(describe(run), "bold"), soft_wrap=True)
+    for label, text in _facts(run):
+        out.print(cell(f"  {label + ':':12}{text}"), soft_wrap=True)
+    if steps:
+        out.print()
+        out.print(step_table(steps))
+
+
+async def _steps(agent: Agent, run: RunInfo) -> list[Step]:
+    """Return the steps of a run in the order in which they began.
+
+    The name of a step that happens once names no run, so those are taken that began while the run had its turn.
+    """
+    steps: list[Step] = []
+    if run.started is not None:
+        with suppress(NotFound):  # The agent has no log before its first write.
+            steps += [step async for step in agent.steps.list(prefix=run.steps_prefix, results=True)]
+            epochs = {step.epoch for step in steps}
+            async for step in agent.steps.list(prefix=ONCE, results=True):
+                is_in_turn = run.started <= step.begun <= (run.ended or step.begun)
+                if step.epoch in epochs or (is_in_turn and step.epoch and not run.retries):
+                    steps.append(step)
+    return sorted(steps, key=lambda step: step.begun_seq)
+
+
+def _facts(run: RunInfo) -> Iterator[tuple[str, object]]:
+    times = {"created": run.created, "due": run.due, "started": run.started, "ended": run.ended}
+    facts = {
+        "workflow": run.workflow,
+        "arguments": compact_json(run.arguments, _VALUE_CHARS),
+        "actor": run.actor,
+        "parent": run.parent and f"run {run.parent.id} of agent {run.parent.agent}",
+        "schedule": run.schedule,
+        **{label: time and clock(time) for label, time in times.items()},
+        "worker": run.worker,
+        "recoveries": run.recoveries,
+        "retries": run.retries,
+        "usage": ", ".join(f"{name} {amount:.12g}" for name, amount in run.usage.items()),
+        "result": run.status is RunStatus.DONE and compact_json(run.result, _VALUE_CHARS),
+        "error": run.error,
+    }
+    return ((label, text) for label, text in facts.items() if text)
+
+
+def describe(run: RunInfo) -> str:
+    """Return a sentence with the status of a run, and with the reason if it is not running."""
+    status = {RunStatus.FAILED: "has failed", RunStatus.CANCELLED: "was cancelled"}.get(run.status, f"is {run.status}")
+    detail = "" if run.detail == f"it {status}" else run.detail
+    return one_line(f"run {run.id} of agent {run.agent} {status}" + (f": {detail}" if detail else ""))
+
+
+def check_done(run: RunInfo) -> None:
+    """Raise `CliError` if a run has failed or was cancelled."""
+    if run.status is RunStatus.FAILED:
+        raise CliError(f"{describe(run)}: {run.error}", ExitCode.REFUSED, "`tallystick run retry` continues it.")
+    if run.status is RunStatus.CANCELLED:
+        raise CliError(describe(run), ExitCode.REFUSED)

@@ -1,0 +1,41 @@
+"""`tallystick schedule`: the schedules that start runs of workflows."""
+
+from __future__ import annotations
+
+import asyncio
+
+import click
+
+from tallystick_node.cli import json_records
+from tallystick_node.cli.connection import Connection, connection_options
+from tallystick_node.cli.errors import Group
+from tallystick_node.cli.output import cell, console, table, time_cell, write_json
+
+_HEAD = ("agent", "schedule", "workflow", "cron", "time zone", "next", "last run")
+
+
+@click.group(cls=Group)
+def schedule() -> None:
+    """List the schedules that start workflows."""
+
+
+@schedule.command("list")
+@click.option("--prefix", default="", help="Only schedules of the agents whose names begin with this.")
+@connection_options
+def list_schedules(connection: Connection, prefix: str) -> None:
+    """List schedules with their next times. With --json: JSON Lines."""
+    asyncio.run(list_all(connection, prefix))
+
+
+async def list_all(connection: Connection, prefix: str) -> None:
+    """Print the schedules of the agents with a prefix."""
+    rows = []
+    async with connection.open() as client:
+        async for each in client.schedules(prefix=prefix):
+            if connection.as_json:
+                write_json(json_records.schedule(each), indent=False)
+            else:
+                names = each.agent, each.name, each.workflow, each.cron, each.timezone or "UTC"
+                rows.append([*map(cell, names), time_cell(each.due), cell(each.last_run or "-")])
+    if not connection.as_json:
+        console().print(table(_HEAD, rows))

@@ -1,0 +1,161 @@
+"""`tallystick work`: a process that executes the runs of workflows."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, TypedDict
+
+import click
+
+from tallystick import Workflow
+from tallystick._util.printable import one_line
+from tallystick.leases.lease import DEFAULT_TTL_S
+from tallystick.workflows.worker import CONCURRENCY, GRACE_S
+from tallystick_node.cli.connection import Connection, connection_options, upcasters_option
+from tallystick_node.cli.logs import JsonFormatter, TextFormatter
+from tallystick_node.cli.output import write_json
+from tallystick_node.cli.python_objects import load_workflows
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+_KILLED_BY: Final = 128
+"""Shells add this to the number of the signal that has ended a process."""
+
+
+class _Options(TypedDict):
+    concurrency: int
+    prefix: str
+    ttl_s: float
+    grace_s: float
+
+
+class _Started(NamedTuple):
+    """A worker of the asyncio client or of the blocking one."""
+
+    holder: str
+    workflows: Sequence[Workflow[Any]]
+    wait: Callable[[], Awaitable[None]]
+    stop: Callable[[], Awaitable[None]]
+
+
+@click.command()
+@click.argument("modules", metavar="MODULE...", nargs=-1, required=True)
+@click.option(
+    "--concurrency", type=click.IntRange(1), default=CONCURRENCY, show_default=True, metavar="N",
+    help="Number of runs at the same time. Async and plain workflows each get this many.",
+)  # fmt: skip
+@click.option("--prefix", default="", help="Only runs of the agents whose names begin with this.")
+@click.option(
+    "--ttl", "ttl_s", type=click.FloatRange(0.1, 3600), default=DEFAULT_TTL_S, show_default=True, metavar="SECONDS",
+    help="Duration of the leases. If this process dies, its runs continue elsewhere after this time.",
+)  # fmt: skip
+@click.option(
+    "--grace", "grace_s", type=click.FloatRange(0), default=GRACE_S, show_default=True, metavar="SECONDS",
+    help="How long to wait for the steps in progress after SIGTERM or Ctrl-C.",
+)  # fmt: skip
+@click.option(
+    "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
+)
+@connection_options
+@upcasters_option
+def work(
+    connection: Connection,
+    modules: Sequence[str],
+    concurrency: int,
+    prefix: str,
+    ttl_s: float,
+    grace_s: float,
+    actor: str,
+) -> None:
+    """Execute the runs of workflows until SIGTERM or Ctrl-C.
+
+    MODULE is the name of a Python module or a file, found from the current folder. The worker runs all workflows that
+    the module defines or imports; MODULE:NAME selects one.
+
+    After SIGTERM or Ctrl-C it finishes the steps in progress, and hands its runs back for other workers. A second
+    signal ends it at once.
+    """
+    workflows = load_workflows(modules)
+    handler = logging.StreamHandler()
+    handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
+    logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
+    options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
+    asyncio.run(_work(connection, workflows, actor, options))
+
+
+async def _work(connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options) -> None:
+    stopping, workers = asyncio.Event(), list[_Started]()
+    async with AsyncExitStack() as stack:
+        for start, is_async in ((_start_plain, False), (_start_async, True)):
+            if of_kind := [each for each in workflows if each.is_async == is_async]:
+                workers.append(await start(stack, connection, of_kind, actor, options))
+                if len(workers) == 1:  # Until now there was no run to hand back, so a signal could simply end it.
+                    _on_signals(stopping.set)
+        for worker in workers:
+            _say_started(connection, worker)
+        ends = [asyncio.ensure_future(worker.wait()) for worker in workers]
+        signalled = asyncio.create_task(stopping.wait())
+        await asyncio.wait([signalled, *ends], return_when=asyncio.FIRST_COMPLETED)
+        if not signalled.cancel():
+            with suppress(OSError):  # Ctrl-C also ends a program that reads the output.
+                click.echo("Finishing the steps in progress. A second signal ends the worker at once.", err=True)
+        await asyncio.gather(*(worker.stop() for worker in workers))
+        await asyncio.gather(*ends)  # This raises the error of a worker that has stopped by itself.
+
+
+async def _start_async(
+    stack: AsyncExitStack, connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options
+) -> _Started:
+    client = await stack.enter_async_context(connection.open_for_worker(actor=actor))
+    worker = await stack.enter_async_context(client.worker(*workflows, **options))
+    connection.notice_if_unreachable(client, "the worker keeps trying")
+    return _Started(worker.holder, workflows, worker.wait, worker.stop)
+
+
+async def _start_plain(
+    stack: AsyncExitStack, connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options
+) -> _Started:
+    """Start a worker of the blocking client. That blocks the event loop, on which nothing runs yet."""
+    from tallystick._blocking.portal import Portal
+    from tallystick.sync import SyncClient
+
+    inner = connection.open_for_worker(actor=actor)
+    client = stack.enter_context(SyncClient(Portal(), inner))
+    worker = stack.enter_context(client.worker(*workflows, **options))
+    connection.notice_if_unreachable(inner, "the worker keeps trying")
+    # The default executor is for the steps of async workflows, which may occupy all its threads.
+    threads, loop = ThreadPoolExecutor(2, "tallystick-work"), asyncio.get_running_loop()
+    stack.callback(threads.shutdown, wait=False)
+    wait, stop = (partial(loop.run_in_executor, threads, method) for method in (worker.wait, worker.stop))
+    return _Started(worker.holder, workflows, wait, stop)
+
+
+def _on_signals(stop: Callable[[], None]) -> None:
+    """Call `stop` after the first signal, and end the process at the second, even if a step blocks the event loop."""
+    loop, is_first = asyncio.get_running_loop(), True
+
+    def handle(number: int, _frame: object) -> None:
+        nonlocal is_first
+        if not is_first or loop.is_closed():
+            os._exit(_KILLED_BY + number)
+        is_first = False
+        loop.call_soon_threadsafe(stop)
+
+    for number in _SIGNALS:
+        with suppress(NotImplementedError):  # On Windows the loop wakes up by itself.
+            loop.add_signal_handler(number, lambda: None)  # This wakes the loop if another thread gets the signal.
+        signal.signal(number, handle)
+
+
+def _say_started(connection: Connection, worker: _Started) -> None:
+    names = sorted(each.name for each in worker.workflows)
+    if connection.as_json:
+        write_json({"worker": worker.holder, "namespace": connection.namespace, "workflows": names}, indent=False)
+    else:
+        click.echo(one_line(f"Worker {worker.holder} runs {', '.join(names)} in namespace {connection.namespace}."))

@@ -1,0 +1,222 @@
+"""`tallystick run`, `schedule` and `agent send` on nodes under virtual time, from the command line to the output."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import click
+import pytest
+
+import tallystick
+from tallystick import TallystickError, Undecided
+from tallystick.workflows.store import WorkflowStore
+from tallystick_node.cli import main
+from tallystick_node.cli.connection import Connection
+from tallystick_node.cli.errors import ExitCode, failure_for
+from tests.simulated.workflows.harness import happened, has_happened, has_status, note, simulated
+
+EVIL = "[bold]\x1b[31mred\nline"
+
+
+@pytest.fixture
+def says(capsys, monkeypatch):
+    """Runs a command on the loop of the simulation, in place of the loop that it would start."""
+    happened.clear()
+    monkeypatch.setenv("COLUMNS", "200")
+
+    async def run(cluster, *args):
+        monkeypatch.setattr(Connection, "open", lambda _self, actor="cli": cluster.connect(actor=actor))
+        started, code, error = [], 0, ""
+        try:
+            with patch("asyncio.run", started.append):
+                main.main([*args, "-e", "unused.invalid:1"], standalone_mode=False)
+            await started[0]
+        except (click.ClickException, TallystickError) as raised:
+            failure = failure_for(raised) if isinstance(raised, TallystickError) else raised
+            code, error = failure.exit_code, f"{failure.message} {getattr(failure, 'advice', '')}"
+        out, err = capsys.readouterr()
+        return SimpleNamespace(code=code, out=out, err=err + error)
+
+    return run
+
+
+def records(result):
+    return [json.loads(line) for line in result.out.splitlines()]
+
+
+@tallystick.step(name="cli-mail", once_per="to")
+async def mail(to, *, effect_key):
+    tallystick.usage(dollars=0.25)
+    return "sent"
+
+
+@tallystick.workflow
+async def echo(agent, *args, **kwargs):
+    await note("echo")
+    await mail("ann")
+    return [args, kwargs]
+
+
+@tallystick.workflow
+async def listen(agent):
+    return await agent.receive()
+
+
+@tallystick.step(name="cli-flaky", attempts=1)
+async def flaky():
+    if "mended" not in happened:
+        raise ValueError(EVIL)
+    return "fine"
+
+
+@tallystick.workflow
+async def fragile(agent):
+    return await flaky()
+
+
+@tallystick.step(name="cli-speak", attempts=2)
+async def speak():
+    happened.append("speak")
+    await tallystick.emit("Hel")
+    await asyncio.sleep(1)
+    if happened.count("speak") == 1:
+        raise ConnectionError("down")
+    await tallystick.emit("lo\t\x1b[0m")
+
+
+@tallystick.workflow
+async def talk(agent):
+    await tallystick.emit({"phase": 1})
+    await speak()
+
+
+@simulated()
+async def test_a_run_is_started_with_arguments_and_shown(cluster, client, says):
+    start = ("run", "start", "ann", "echo", "1", "two", "--kwarg", "more=[3]", "--id", "r1")
+    assert (await says(cluster, *start)).out == "r1\n"
+    await asyncio.sleep(6)
+    assert "is queued: no worker takes it" in (await says(cluster, "run", "show", "ann", "r1")).out
+
+    async with client.worker(echo):
+        assert json.loads((await says(cluster, *start, "--wait")).out) == [[1, "two"], {"more": [3]}]
+        await says(cluster, "run", "start", "ann", "echo", "--id", "r2", "--wait")
+    shown = (await says(cluster, "run", "show", "ann", "r1")).out
+    assert shown.startswith("run r1 of agent ann is done\n") and "usage:      dollars 0.25\n" in shown
+    record = json.loads((await says(cluster, "run", "show", "ann", "r1", "--json")).out)
+    assert (record["status"], record["usage"], record["error"]) == ("done", {"dollars": 0.25}, None)
+    assert [step["result"] for step in record["steps"]] == ["echo", "sent"]
+    later = json.loads((await says(cluster, "run", "show", "ann", "r2", "--json")).out)
+    assert [step["result"] for step in later["steps"]] == ["echo"]
+
+    steps = (await says(cluster, "agent", "steps", "ann")).out.splitlines()
+    titles = ["run r1 of workflow echo, done", "run r2 of workflow echo, done"]
+    assert [line for line in steps if line.startswith("run ")] == titles
+    assert json.loads((await says(cluster, "agent", "show", "ann", "--json")).out)["state"] == {}
+
+
+@simulated()
+async def test_runs_are_listed_with_the_reason_why_they_do_not_run(cluster, client, says):
+    await says(cluster, "run", "start", "a/1", "listen", "--id", "first")
+    await says(cluster, "run", "start", "a/1", "echo", "--id", "second")
+    await says(cluster, "run", "start", "b", "echo", "--id", "later", "--in", "2d")
+    await says(cluster, "run", "start", "b", "echo", "--id", "dated", "--at", "2100-01-01")
+
+    async def listed(*options):
+        return [each["id"] for each in records(await says(cluster, "run", "list", "--json", *options))]
+
+    async with client.worker(listen, echo):
+        await has_status(client.agent("a/1").get_run("first"), "waiting")
+        assert await listed() == ["dated", "later", "second", "first"]
+        assert await listed("--prefix", "a/") == await listed("--agent", "a/1") == ["second", "first"]
+        assert await listed("--status", "waiting") == await listed("--workflow", "listen") == ["first"]
+        table = (await says(cluster, "run", "list")).out
+        assert all(text in table for text in ("waits for a message", "behind run first", "waits for 2100-01-01"))
+        cut = await says(cluster, "run", "list", "--limit", "1")
+        assert len(cut.out.splitlines()) == 2 and "raise --limit" in cut.err
+        assert (await says(cluster, "run", "start", "a/1", "echo", "--if-busy", "reject")).code == ExitCode.REFUSED
+
+        for _ in range(2):
+            await says(cluster, "agent", "send", "a/1", '{"n": 1}', "--key", "k")
+        await says(cluster, "agent", "send", "a/1", "plain text")
+        assert await client.agent("a/1").get_run("first").result() == {"n": 1}
+        assert (await says(cluster, "run", "start", "a/1", "listen", "--wait")).out == "plain text\n"
+
+
+@simulated()
+async def test_a_failed_run_shows_its_error_as_text_and_is_retried(cluster, client, says):
+    async with client.worker(fragile):
+        waited = await says(cluster, "run", "start", "ann", "fragile", "--id", "r", "--wait")
+        assert waited.code == ExitCode.REFUSED and "has failed: ValueError" in waited.err and not waited.out
+        shown = (await says(cluster, "run", "show", "ann", "r")).out
+        assert "error:      ValueError: [bold]\\x1b[31mred\\nline\n" in shown and "\x1b" not in shown
+        assert (await says(cluster, "run", "output", "ann", "r")).code == ExitCode.REFUSED
+        happened.append("mended")
+        assert (await says(cluster, "run", "retry", "ann", "r")).code == 0
+        assert await client.agent("ann").get_run("r").result() == "fine"
+    assert (await says(cluster, "run", "retry", "ann", "r")).code == ExitCode.REFUSED
+    assert (await says(cluster, "run", "show", "ann", "unknown")).code == ExitCode.REFUSED
+
+
+@simulated()
+async def test_a_cancel_says_whether_the_run_has_ended(cluster, client, says):
+    async with client.worker(listen):
+        await has_status(await client.agent("ann").start(listen, id="r"), "waiting")
+    assert "--force ends it" in (await says(cluster, "run", "cancel", "ann", "r")).out
+    assert (await says(cluster, "run", "cancel", "ann", "r", "--force")).out == "run r of agent ann was cancelled\n"
+    async with client.worker(listen):
+        waited = await says(cluster, "run", "start", "ann", "listen", "--run-timeout", "1m", "--wait")
+    assert waited.code == ExitCode.REFUSED
+    assert "it waits for a message" in waited.err and "longer than its timeout" in waited.err
+
+
+@simulated()
+async def test_output_is_followed_and_a_repeated_step_is_not_doubled_silently(cluster, client, says):
+    await client.agent("ann").start(talk, id="r")
+    async with client.worker(talk):
+        await has_happened("speak")
+        live = await says(cluster, "run", "output", "ann", "r")
+    assert (live.code, live.out) == (0, '{"phase":1}\nHel\nHello\t\\x1b[0m\n')
+    assert live.err == "Step cli-speak is attempted again, so its output above no longer counts.\n"
+    ended = await says(cluster, "run", "output", "ann", "r")
+    assert (ended.out, ended.err) == ('{"phase":1}\nHello\t\\x1b[0m\n', "")
+    events = records(await says(cluster, "run", "output", "ann", "r", "--json", "--after", "2"))
+    assert [event["kind"] for event in events] == ["reset", "value", "value", "end"]
+
+
+@simulated()
+async def test_schedules_are_listed_and_nothing_is_held(cluster, client, says):
+    for name in ("a/1", "b"):
+        await client.agent(name).schedule("daily", echo, cron="0 7 * * *", timezone="Europe/Berlin")
+    (record,) = records(await says(cluster, "schedule", "list", "--prefix", "a/", "--json"))
+    assert (record["agent"], record["cron"], record["last_run"]) == ("a/1", "0 7 * * *", None)
+    assert record["due"].endswith(":00:00.000Z")
+    assert (await says(cluster, "schedule", "list")).out.count("Europe/Berlin") == 2
+    assert json.loads((await says(cluster, "run", "resume", "--json")).out) == {"were_held": False}
+
+
+@simulated()
+async def test_a_write_with_an_unknown_outcome_says_how_to_repeat_it(cluster, client, says):
+    write = WorkflowStore.write
+
+    async def unanswered(*args):
+        await write(*args)
+        raise Undecided("no answer")
+
+    with patch.object(WorkflowStore, "write", unanswered):
+        started = await says(cluster, "run", "start", "ann", "echo")
+        sent = await says(cluster, "agent", "send", "ann", "hello")
+    (run,) = [each async for each in client.runs()]
+    assert started.code == sent.code == ExitCode.UNDECIDED
+    assert f"--id {run.id}." in started.err and "--key " in sent.err
+
+
+@pytest.mark.parametrize(
+    "options",
+    [["--kwarg", "a"], ["--kwarg", "id=1"], ["--kwarg", "a=1", "--kwarg", "a=2"], ["--at", "2100-01-01", "--in", "1s"]],
+)
+def test_wrong_options_start_nothing(options):
+    with pytest.raises(click.UsageError):
+        main.main(["run", "start", "ann", "echo", *options, "-e", "unused.invalid:1"], standalone_mode=False)
