@@ -454,8 +454,9 @@ def _named(needs: Sequence[Need]) -> tuple[str, list[str]]:
     if not needs:
         return "", []
     namespace = needs[0].namespace
-    return namespace, [
+    names = [
         pattern if need.namespace == namespace else f"{need.namespace} {pattern}"
         for need in needs
         if (pattern := need.audited)
     ]
+    return namespace, names if len(names) < 2 else [*dict.fromkeys(names)]  # A call may need two rights to one name.

@@ -264,7 +264,7 @@ def grant(
     """Give WHO a right.
 
     WHO is the name in a certificate or of a token, oidc:SUBJECT, group:NAME, or '*' for anyone with an identity. RIGHT
-    is read, write, delete, manage or answer in a NAMESPACE; or status, operate, backup or admin in the cluster.
+    is read, write, delete, manage, answer or send in a NAMESPACE; or status, operate, backup or admin in the cluster.
     Separate several by commas. NAMESPACE and PATTERN are a name, or a prefix followed by *, and may contain {me}.
 
     To take a right away, edit the output of `show`, and `apply` it.

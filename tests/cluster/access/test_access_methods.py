@@ -32,9 +32,11 @@ from tests.cluster.harness.access_methods import (
     IN,
     IN_NAMESPACES,
     NAMESPACE,
+    ONE,
     OPEN_CONTEXT,
     PRESENCE,
     SYNC,
+    TEAM,
     WATCH,
     append,
 )
@@ -152,6 +154,7 @@ async def openings(node):
     rng = random.Random(1)
     async with node.cluster.connect(NAMESPACE) as admin:
         payload = await admin.payloads.put(rng.randbytes(4 << 20))
+        await admin.agent("one").start("unserved", id="r")
         async with admin.context("large") as large:
             for _ in range(6):
                 large.text("text").append(rng.randbytes(200_000).hex())
@@ -160,12 +163,15 @@ async def openings(node):
     return {
         "AppendStream": append("streamed"),
         "Backup": {},
+        "FollowRun": {**ONE, "id": "r"},
         "GetPayload": {**IN, "id": bytes.fromhex(payload.id)},
         "Presence": PRESENCE,
         "Pull": {"context": {**IN, "name": "large"}},
         "Sync": SYNC,
         "Watch": {**WATCH, "agent": "one"},
         "WatchChanged": {**IN, "observed": {"logs": [{"agent": "one", "seq": 999}]}},
+        "WatchInbox": ONE,
+        "WatchWork": {"work": TEAM},
     }
 
 
@@ -203,7 +209,7 @@ async def test_an_open_stream_ends_with_its_access(node, openings, method, how) 
             return len(refused) > len(ends_before)
 
         await eventually(has_ended, within_s=30, what="the node ends the stream, though its client reads nothing")
-        right = {"AppendStream": "write", "Backup": "backup"}.get(method, "read")
+        right = {"AppendStream": "write", "Backup": "backup", "WatchWork": "write"}.get(method, "read")
         why = {"blocked": "blocked", "token revoked": "unknown", "token expires": "expired"}.get(how)
         assert (await end_of(stream)).summary == (f"UNAUTHENTICATED {why}" if why else f"DENIED {right}")
 

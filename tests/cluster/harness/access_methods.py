@@ -15,7 +15,7 @@ OTHER = "ns2"
 OPEN_CONTEXT = "plan"
 """It exists."""
 
-IN_NAMESPACES = ("read", "write", "delete", "manage", "answer")
+IN_NAMESPACES = ("read", "write", "delete", "manage", "answer", "send")
 IN_CLUSTER = ("status", "operate", "backup")
 
 
@@ -197,6 +197,30 @@ CASES: list[Case] = [
         agents=[{"agent": "old"}],
     ),
     *_deleting("empty", anything("delete")),
+    # Workflows
+    *_cases("GetRun FollowRun WatchInbox", ONE, named("read", "one")),
+    *_cases("StartRun CancelRun RetryRun SetSchedule DeleteSchedule SuspendRun EndRun", ONE, named("write", "one")),
+    *_cases(
+        "StartRun", {**ONE, "parent": {"agent": "two"}}, named("write", "one"), named("write", "two"), variant="child"
+    ),
+    *_cases("SendMessage", ONE, named("send", "one")._replace(instead="write")),
+    *_cases("TakeMessage", ONE, named("write", "one"), named("read", "one")),
+    *_cases("ListRuns ListSchedules", TEAM, prefixed("read", "team/")),
+    *_cases("ListRuns", {**TEAM, "agent": "one"}, named("read", "one"), variant="agent"),
+    *_cases("WatchWork ClaimRuns", {"work": TEAM}, prefixed("write", "team/"), prefixed("read", "team/")),
+    *_cases(
+        "ClaimRuns", {"work": {**TEAM, "agent": "one"}}, named("write", "one"), named("read", "one"), variant="agent"
+    ),
+    *_cases(
+        "WatchWork", {"work": TEAM, "wants_holders": True}, prefixed("write", "team/"), whole("read"), variant="holders"
+    ),
+    *_cases(
+        "AddOutput",
+        {"batches": [ONE, {"agent": ref("two", OTHER)}]},
+        named("write", "one"),
+        named("write", "two", namespace=OTHER),
+    ),
+    *_cases("ResumeRuns", {}, Want("operate", {})),
     # Contexts
     *_cases("DescribeContext Pull History Blame ListOverlaps ListVersions ListLateEdits", DOC, _context("read")),
     *_cases("CreateContext RestoreContext SaveVersion", DOC, _context("write")),

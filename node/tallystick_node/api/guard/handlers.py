@@ -59,7 +59,7 @@ class GuardedMethods:
     def _guarded(self, path: str, name: str, handler: Any) -> Any:
         row, parse, serialize = RIGHTS.get(path), handler.request_deserializer, handler.response_serializer
         if handler.unary_unary is not None:
-            handle = _without_row if row is None else self._unary(name, row.requirement, handler.unary_unary)
+            handle = _without_row if row is None else self._unary(name, row, handler.unary_unary)
             self.unary[path] = Method(handle, parse, serialize)
             return grpc.unary_unary_rpc_method_handler(handle, parse, serialize)
         if handler.unary_stream is not None:
@@ -71,9 +71,9 @@ class GuardedMethods:
         return grpc.stream_stream_rpc_method_handler(handle, parse, serialize)
 
     def _unary(
-        self, name: str, requirement: Requirement, method: Callable[[Any, Any], Awaitable[Any]]
+        self, name: str, row: Row, method: Callable[[Any, Any], Awaitable[Any]]
     ) -> Callable[[Any, Any], Awaitable[Any]]:
-        guard = self._guard
+        guard, requirement, hide = self._guard, row.requirement, row.hide
 
         async def handle(request: Any, context: Any) -> Any:
             known = context if isinstance(context, KnownContext) else _GrpcContext(guard, context)
@@ -86,6 +86,8 @@ class GuardedMethods:
                     await calls.abort(known, error)
                 RECHECK.set(call.recheck)  # each call has a task of its own
                 response = await method(request, known)
+                if hide is not None:
+                    hide(request, response, cast("Principal", known.principal))
                 result = OK
             finally:
                 call.end(known.reason or result)
@@ -345,6 +347,8 @@ class _GuardedStream(_GrpcContext):
         async with contextlib.aclosing(responses):
             async for response in responses:
                 self._call.recheck()  # the task that waits for a revocation may not have run yet
+                if self._row.hide is not None:
+                    self._row.hide(request, response, self.principal)
                 await self.write(response)
                 self._unanswered -= 1
                 self._answered.set()

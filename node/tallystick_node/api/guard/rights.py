@@ -3,6 +3,7 @@
 Some names in requests need no right:
 - `observed` logs and contexts are a claim of the writer. The response is the same whether they exist or not.
 - A grant for an agent covers its branches, so the source of a fork or merge is the agent that is written.
+- The `runs` of a suspension are numbers. Their names are shown only to callers who may read their agents.
 - The `checkpoint` of an append is taken of the append's agent, whichever agent it names.
 """
 
@@ -16,7 +17,7 @@ from tallystick.errors import Denied
 from tallystick.v1 import state_pb2
 from tallystick_node.access.guard import Principal, Requirement
 from tallystick_node.access.needs import Need, Reach
-from tallystick_node.access.permissions import Kind
+from tallystick_node.access.permissions import Kind, Scope
 from tallystick_node.access.rules import Right
 from tallystick_node.api.guard import owned_logs
 
@@ -35,6 +36,7 @@ class Row(NamedTuple):
         later: returns the needs of a further message, given the first one and that one.
         refusal: returns the response to a refused message, if each gets one response. None: it ends the stream.
         trim: removes optional parts of the first message that the caller has no right to.
+        hide: removes from a response, given its request, the names of other objects that the caller may not read.
     """
 
     needs: Needs
@@ -43,6 +45,7 @@ class Row(NamedTuple):
     later: Callable[[Any, Any], Sequence[Need]] = lambda _first, _message: ()
     refusal: Callable[[Denied], Any] | None = None
     trim: Callable[[Any, Principal], None] | None = None
+    hide: Callable[[Any, Any, Principal], None] | None = None
 
     @property
     def requirement(self) -> Requirement:
@@ -189,6 +192,32 @@ def _named_or_prefix(scope: Any, *rights: Right) -> Sequence[Need]:
     return [Need(right, scope.namespace, name, Kind.AGENT, reach) for right in rights]
 
 
+def _watch_work(request: Any) -> Sequence[Need]:
+    """The holders are those of all agents. Only the workers of a store in a folder ask for them."""
+    holders = _whole(READ)(request.work) if request.wants_holders else ()
+    return (*_named_or_prefix(request.work, WRITE, READ), *holders)
+
+
+def _with_runs(needs: Needs, namespace_of: Callable[[Any], str] = lambda request: request.agent.namespace) -> Row:
+    """The row of a method that returns runs. They name their parents and the runs that they wait for."""
+
+    def hide(request: Any, response: Any, caller: Principal) -> None:
+        try:
+            if (permissions := caller.permissions()) is None:
+                return
+            readable = permissions.in_namespace(READ, namespace_of(request)).agents
+        except Denied:  # Its token has just expired, but it must still learn the outcome of its write.
+            readable = Scope()
+        for run in response.runs if hasattr(response, "runs") else (response.run,):
+            if run.HasField("parent") and run.parent.agent not in readable:
+                run.ClearField("parent")
+            for awaited in run.awaited:
+                if awaited.agent not in readable:
+                    awaited.Clear()  # It still shows that the run waits for another one.
+
+    return Row(needs, hide=hide)
+
+
 def _add_output(request: Any) -> Sequence[Need]:
     return [need for batch in request.batches for need in _agent(WRITE)(batch)]
 
@@ -281,24 +310,26 @@ RIGHTS: Final[Mapping[str, Row]] = {
     ),
     **_rows(
         "WorkflowService",
-        StartRun=_start_run,
-        GetRun=_agent(READ),
-        ListRuns=lambda request: _named_or_prefix(request, READ),
-        FollowRun=_agent(READ),
-        CancelRun=_agent(WRITE),
-        RetryRun=_agent(WRITE),
+        StartRun=_with_runs(_start_run),
+        GetRun=_with_runs(_agent(READ)),
+        ListRuns=_with_runs(lambda request: _named_or_prefix(request, READ), lambda request: request.namespace),
+        FollowRun=_with_runs(_agent(READ)),
+        CancelRun=_with_runs(_agent(WRITE)),
+        RetryRun=_with_runs(_agent(WRITE)),
         ResumeRuns=_cluster(Right.OPERATE),
         SendMessage=_send,
         SetSchedule=_agent(WRITE),
         DeleteSchedule=_agent(WRITE),
         ListSchedules=_prefix(READ),
-        WatchWork=lambda request: _named_or_prefix(request.work, WRITE, READ),
-        ClaimRuns=lambda request: _named_or_prefix(request.work, WRITE, READ),
+        WatchWork=_watch_work,
+        ClaimRuns=_with_runs(
+            lambda request: _named_or_prefix(request.work, WRITE, READ), lambda request: request.work.namespace
+        ),
         AddOutput=_add_output,
         WatchInbox=_agent(READ),
         TakeMessage=lambda request: (*_agent(WRITE)(request), *_agent(READ)(request)),
-        SuspendRun=_agent(WRITE),
-        EndRun=_agent(WRITE),
+        SuspendRun=_with_runs(_agent(WRITE)),
+        EndRun=_with_runs(_agent(WRITE)),
     ),
     **_rows("CausalityService", Compare=_compare, Changed=_changed, WatchChanged=_changed),
     **_rows(
