@@ -40,7 +40,8 @@ class StopReason(enum.StrEnum):
     LEASE_EXPIRED = "lease_expired"
     """Its program was killed, or lost its connection."""
     RUN_UNFINISHED = "run_unfinished"
-    """Its newest step belongs to a run that has not ended: the run raised an exception, or was cancelled."""
+    """Its newest step belongs to a run that has not ended: the run raised an exception, or was cancelled. Or
+    the run of a workflow has failed."""
 
 
 @reads_older_pickles

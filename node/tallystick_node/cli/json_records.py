@@ -204,7 +204,7 @@ def summary(decided: DecidedMutation, limit: int) -> str:
     """Describe a mutation on one line, such as `set /next 2; append /done 1`."""
     texts = [] if decided.kind == "state" else [compact_json(decided.payload, limit)]
     text = "; ".join([*texts, *(_words(operation, limit) for operation in decided.operations)])
-    return text if len(text) <= limit else text[: limit - 1] + "…"
+    return (text or "no change") if len(text) <= limit else text[: limit - 1] + "…"
 
 
 def _words(operation: Operation, limit: int) -> str:

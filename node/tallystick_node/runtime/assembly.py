@@ -363,6 +363,7 @@ class NodeParts:
             self._log.failures,
             lambda: self.clients.limit.refused,
             self.guard.refusals.counts,
+            lambda: self._log.read_in_steps(self.database.reads.activities.count_unended_runs()),
         )
         return WebServer(
             HubRooms(contexts.merged, contexts.hub, self.time.unix_ms),

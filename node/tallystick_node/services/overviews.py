@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from tallystick._model.listings import PAUSES, QUESTIONS
 from tallystick._model.overview import Activity, AgentSummary, StopReason
-from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error
+from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error, run_step_of
 from tallystick.v1 import state_pb2
 from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, questions_prefix
 from tallystick_node.core import runs
@@ -26,6 +26,7 @@ from tallystick_node.core.checks import check_name, is_name
 from tallystick_node.core.json_values import load_json
 from tallystick_node.core.steps import StepStatus
 from tallystick_node.core.types import MAIN, LogRecord
+from tallystick_node.core.workflows.records import RunStatus, Text
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.services.visible import Rights, agent_ranges, unrestricted
@@ -154,10 +155,10 @@ def _first_names(index: ActivityIndex, listing: Listing, ranges: Sequence[NameRa
 
 
 class _Stop(NamedTuple):
-    """Why a program has stopped. `error_step` names the step that has the error of its run; "" if none has."""
+    """Why a program has stopped. `error` is the name of the step, or the number of the run, that has its error."""
 
     reason: StopReason
-    error_step: str = ""
+    error: str | int = ""
 
 
 class ActivityIndex:
@@ -180,7 +181,7 @@ class ActivityIndex:
         self.holders: dict[str, str] = {}
         self.questions = Counter[str]()
         self.stop_reasons: dict[str, StopReason] = {}
-        self._error_steps: dict[str, str] = {}
+        self._errors: dict[str, str | int] = {}
         self._activities: dict[str, Activity] = {}
         """Of the agents that are not idle."""
         self._askers: dict[str, str] = {}
@@ -210,7 +211,9 @@ class ActivityIndex:
 
     def error(self, log: LogRecord) -> str | None:
         """Return the error that ended the run of the agent with this log, if it is stopped and one is stored."""
-        step = self._error_steps.get(log.target.agent)
+        step = self._errors.get(log.target.agent)
+        if isinstance(step, int):
+            return _error_of_run(self._reads.workflows.text(step, Text.RESULT))
         end = None if step is None else self._queries.step_end(log, step)
         payload = None if end is None else load_json(state_pb2.Mutation.FromString(end.raw).payload)
         text = payload.get("result") if isinstance(payload, dict) else None
@@ -330,14 +333,18 @@ class ActivityIndex:
         if step == LONG_LOG:
             step = (yield from self._queries.newest_step(ended.log)) or ""
         status, name = step[:1], step[1:]
-        error_step = name if is_error(name) else ""
+        if (of_run := run_step_of(name)) is not None and of_run.is_of_workflow and not ended.has_expired:
+            run = self._reads.workflows.run_with_token(of_run.identity)
+            if run is None or run.status is not RunStatus.FAILED:  # A run that has gone on has dealt with its steps.
+                status, name = "", ""
+        error = ended.failed_run or (name if is_error(name) else "")
         if is_bookkeeping(name):  # it must not hide that the step before it has failed
             status = ((yield from self._queries.newest_step(ended.log, with_bookkeeping=False)) or "")[:1]
         if status in _BY_STATUS:
-            return _Stop(_BY_STATUS[status], error_step)
+            return _Stop(_BY_STATUS[status], error)
         if ended.has_expired:
-            return _Stop(StopReason.LEASE_EXPIRED, error_step)
-        return _Stop(StopReason.RUN_UNFINISHED, error_step) if name.startswith(_STEPS_OF_RUNS) else None
+            return _Stop(StopReason.LEASE_EXPIRED, error)
+        return _Stop(StopReason.RUN_UNFINISHED, error) if error or name.startswith(_STEPS_OF_RUNS) else None
 
     def _place(self, name: str, stop: _Stop | None, *, has_log: bool) -> None:
         """Move an agent to the list of its activity, or remove it if nothing is left of it."""
@@ -350,7 +357,7 @@ class ActivityIndex:
             activity = Activity.IDLE if stop is None else Activity.STOPPED
         before = self._activities.pop(name, Activity.IDLE)
         self.stop_reasons.pop(name, None)
-        self._error_steps.pop(name, None)
+        self._errors.pop(name, None)
         is_left = has_log or activity is not Activity.IDLE
         _remove(self.names[before], name)
         if not is_left or not self._has_room(len(self)):
@@ -360,12 +367,21 @@ class ActivityIndex:
             self._activities[name] = activity
         if stop is not None:
             self.stop_reasons[name] = stop.reason
-            if stop.error_step:
-                self._error_steps[name] = stop.error_step
+            if stop.error:
+                self._errors[name] = stop.error
 
     def _has_room(self, items: int) -> bool:
         self.is_cut |= items >= limits.OVERVIEW_AGENTS
         return items < limits.OVERVIEW_AGENTS
+
+
+def _error_of_run(text: bytes) -> str | None:
+    """Return the error of a workflow's run as the client stores it, unless it is so large that it is in a payload."""
+    match load_json(text) if text else None:
+        case {"error": {"classes": [[_, str(kind)], *_], "message": str(message)}}:
+            return f"{kind}: {message}"[:ERROR_CHARS]
+        case _:
+            return None
 
 
 def _may_be_owned(names: Reversible[str]) -> bool:

@@ -88,6 +88,9 @@ OVERVIEW_BATCHES: Final = 600
 OVERVIEW_GAP_EVENTS: Final = 200_000
 """With more events since the last overview, all agents are looked at again instead."""
 
+RUNS_COUNTED_AT_ONCE: Final = 10_000
+"""Runs that a node counts for its metrics before it serves other calls."""
+
 SCAN_BATCH_ROWS: Final = 4000
 """Steps or events that an overview or a timeline searches before the node serves other calls."""
 

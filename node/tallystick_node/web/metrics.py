@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -23,6 +23,7 @@ from tallystick_node.contexts.hub.hub import DocumentHub
 from tallystick_node.contexts.interfaces import Documents
 from tallystick_node.contexts.services.documents import DocumentService
 from tallystick_node.core.contexts import ContextRecord
+from tallystick_node.core.workflows.records import RunStatus
 
 DOCUMENTS: Final = 100
 """Maximum number of documents with metrics of their own."""
@@ -81,6 +82,7 @@ class NodeSources(NamedTuple):
         certificate_ends_ms: the time at which each certificate expires, by setting.
         refused_writes: numbers of failed proposals, which the node updates.
         access_refusals: numbers of calls, by reason and by whether they were served in a dry run.
+        count_runs: returns the numbers of runs that have not ended.
     """
 
     config: NodeConfig
@@ -91,6 +93,7 @@ class NodeSources(NamedTuple):
     refused_writes: Mapping[Reason, int]
     refused_calls: Callable[[], int]
     access_refusals: Mapping[tuple[str, bool], int]
+    count_runs: Callable[[], Awaitable[Mapping[RunStatus, int]]]
 
 
 class Metrics:
@@ -105,8 +108,9 @@ class Metrics:
     async def text(self) -> bytes:
         """Return all metrics in Prometheus' text format."""
         figures = [figures async for figures in self._figures()]
+        runs = await self._of_runs()
         registry = CollectorRegistry(auto_describe=False)
-        registry.register(_CollectedMetrics([*self._of_node(), *self._of_worker(), *_of_documents(figures)]))
+        registry.register(_CollectedMetrics([*self._of_node(), runs, *self._of_worker(), *_of_documents(figures)]))
         return generate_latest(registry)
 
     def _of_node(self) -> Iterator[Metric]:
@@ -131,6 +135,14 @@ class Metrics:
         for name, help_text in _RETENTION.items():
             value = getattr(report.retention, name)
             yield GaugeMetricFamily(f"tallystick_retention_{name}", help_text, value=value)
+
+    async def _of_runs(self) -> Metric:
+        try:
+            counts = await self._node.count_runs()
+        except TallystickError:  # The database can't be read, and the other metrics are needed all the more.
+            counts = {}
+        by_name = {status.name.lower(): count for status, count in counts.items()}
+        return _gauges("runs", "Runs of workflows that have not ended", "status", by_name)
 
     def _of_disk(self) -> Iterator[Metric]:
         config, syncs = self._node.config, self._node.syncs

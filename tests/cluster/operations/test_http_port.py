@@ -27,6 +27,12 @@ def _status(url: str) -> int:
         return error.code
 
 
+def _runs(url: str) -> dict[str, float]:
+    with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:  # noqa: S310 - our own node
+        families = {family.name: family for family in text_string_to_metric_families(answer.read().decode())}
+    return {sample.labels["status"]: sample.value for sample in families["tallystick_runs"].samples}
+
+
 def _figures(url: str) -> dict[str, float]:
     with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:  # noqa: S310 - our own node
         text = answer.read().decode()
@@ -56,6 +62,10 @@ async def test_health_and_strangers(tmp_path: Path) -> None:
             return figures["tallystick_is_leader"] == figures["tallystick_contexts_up"] == 1
 
         await eventually(leads_and_holds_contexts, within_s=DEADLINE_S, what="the figures of a node that leads")
+        async with cluster.connect() as client:
+            for name in ("one", "two"):
+                await client.agent(name).start("unserved")
+        assert await asyncio.to_thread(_runs, f"http://{address}/metrics") == {"queued": 2, "running": 0, "waiting": 0}
         # Let in, and told that there is no such context. A repeated request would be refused before the handshake.
         for name, origin in (("one", None), ("two", "https://board.example")):
             async with connect(f"ws://{address}/yjs/demo/{name}", origin=_origin(origin)) as socket:

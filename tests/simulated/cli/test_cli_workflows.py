@@ -114,6 +114,7 @@ async def test_a_run_is_started_with_arguments_and_shown(cluster, client, says):
     steps = (await says(cluster, "agent", "steps", "ann")).out.splitlines()
     titles = ["run r1 of workflow echo, done", "run r2 of workflow echo, done"]
     assert [line for line in steps if line.startswith("run ")] == titles
+    assert "no change" in (await says(cluster, "agent", "log", "ann")).out  # It was created by the first start.
     assert json.loads((await says(cluster, "agent", "show", "ann", "--json")).out)["state"] == {}
 
 

@@ -1,6 +1,7 @@
 """Queries for overviews: the leases, questions and newest steps of many agents, and the agents that have changed.
 
-Each query reads a limited number of rows. Checksums are verified only of the rows whose content is returned to clients.
+The metrics get their numbers of runs here too. Each query reads a limited number of rows. Checksums are verified only
+of the rows whose content is returned to clients.
 """
 
 from __future__ import annotations
@@ -11,15 +12,18 @@ from typing import Final, NamedTuple
 import orjson
 
 from tallystick._model.step_names import BOOKKEEPING
+from tallystick_node.core import limits as core_limits
 from tallystick_node.core.leases import LeaseRecord
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.types import LogRecord
+from tallystick_node.core.workflows.records import RunStatus
 from tallystick_node.storage import limits
 from tallystick_node.storage.pages import AFTER_ANY_NAME, NameRange
 from tallystick_node.storage.sqlite import SqliteConnection
 from tallystick_node.storage.state.ancestry import own_mutation
 from tallystick_node.storage.state.leases import LEASE_SELECT, lease_of
 from tallystick_node.storage.state.logs import LOG_SELECT, log_of
+from tallystick_node.storage.state.workflows import WORKFLOWS_FORMAT
 
 LONG_LOG: Final = "?"
 """In place of the newest step of a log whose steps must be searched in batches, by `newest_step`."""
@@ -27,6 +31,7 @@ LONG_LOG: Final = "?"
 _SHORT_LOG_MUTATIONS: Final = 128
 _STEP: Final = "iif(status = 2 AND name GLOB 'run::*.ended', NULL, status || name)"
 _BOOKKEEPING: Final = f"run::{'?' * 16}:{'?' * 8}:{BOOKKEEPING}*"
+_WITH_STATUS: Final = "FROM runs INDEXED BY runs_by_status WHERE status = ?"
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 
 # A lease outlives its agent, so one that ended before a log's first mutation says nothing about that log.
@@ -35,10 +40,17 @@ _LOGS: Final = f"""
         CASE WHEN e.change = 3 THEN e.position > coalesce(
             (SELECT position FROM events WHERE kind = 1 AND log = l.number AND seq = 1), 0) END,
         CASE WHEN e.change IS NULL THEN NULL WHEN l.seq > {_SHORT_LOG_MUTATIONS} THEN '{LONG_LOG}' ELSE
-            (SELECT {_STEP} FROM (SELECT status, name, max(begun_seq) FROM steps WHERE log = l.number)) END
+            (SELECT {_STEP} FROM (SELECT status, name, max(begun_seq) FROM steps WHERE log = l.number)) END,
+        {{failed}}
     FROM logs AS l LEFT JOIN leases AS e
         ON e.namespace = l.namespace AND e.agent = l.agent AND e.branch = 'main' AND e.change IN (2, 3)
     WHERE l.namespace = ? AND l.branch = 'main' AND l.agent"""  # noqa: S608
+
+# 0 if the lease was that of a run which has not failed. The search ends at the newest run, unless others are queued.
+_FAILED_RUN: Final = f"""
+    CASE WHEN e.change IS NOT NULL THEN (SELECT iif(status = {RunStatus.FAILED.value}, number, 0) FROM (
+        SELECT number, status, epoch FROM runs INDEXED BY runs_by_agent WHERE namespace = l.namespace
+            AND agent = l.agent ORDER BY number DESC LIMIT {core_limits.QUEUED_RUNS}) WHERE epoch = e.epoch) END"""  # noqa: S608
 
 _CHANGED: Final = """
     SELECT l.agent FROM (SELECT DISTINCT log FROM events WHERE position > ?2 AND position <= ?3) AS e
@@ -47,17 +59,21 @@ _CHANGED: Final = """
 
 
 class EndedLease(NamedTuple):
-    """An agent whose lease of `main` has expired, or was released without `is_done` after a step.
+    """An agent whose lease of `main` has expired, or was released without `is_done` after a step or by a failed run.
+
+    A run of a workflow that releases its lease and has not failed has ended or will continue, so it doesn't count.
 
     Attributes:
         log: number of its log.
         newest_step: the digit of its status followed by its name, or `LONG_LOG`. None if it has no step, or if the
             newest one is the end of a run.
+        failed_run: the number of the workflow's run that had the lease and has failed, or 0.
     """
 
     log: int
     has_expired: bool
     newest_step: str | None
+    failed_run: int = 0
 
 
 class ActivityQueries:
@@ -75,10 +91,36 @@ class ActivityQueries:
         return self._agents(f"{_LOGS} {_NAMED}", (namespace, _json(names)))
 
     def _agents(self, query: str, values: tuple[str | int, ...]) -> dict[str, EndedLease | None]:
+        query = query.format(failed=_FAILED_RUN if self._sql.format >= WORKFLOWS_FORMAT else "NULL")
         return {
-            name: EndedLease(log, bool(has_expired), step) if has_expired or step else None
-            for name, log, has_expired, step in self._sql.rows(query, values)
+            name: EndedLease(log, bool(has_expired), step, failed or 0)
+            if has_expired or failed or (step and failed is None)
+            else None
+            for name, log, has_expired, step, failed in self._sql.rows(query, values)
         }
+
+    def count_unended_runs(self) -> Generator[None, None, dict[RunStatus, int]]:
+        """Count the runs of all namespaces that have not ended, by status. Yields between batches."""
+        counts = dict.fromkeys((status for status in RunStatus if not status.has_ended), 0)
+        query = f"SELECT namespace {_WITH_STATUS} AND namespace > ? ORDER BY namespace LIMIT 1"
+        for status in counts if self._sql.format >= WORKFLOWS_FORMAT else ():
+            namespace = ""
+            while (row := self._sql.row(query, (status.value, namespace))) is not None:
+                namespace = row[0]
+                counts[status] += yield from self._count_runs(status, namespace)
+        return counts
+
+    def _count_runs(self, status: RunStatus, namespace: str) -> Generator[None, None, int]:
+        """Each namespace is counted by itself, since SQLite cannot seek to a namespace and a number at once."""
+        batch = f"SELECT number {_WITH_STATUS} AND namespace = ? AND number > ? ORDER BY number LIMIT ?"
+        total, after, size = 0, 0, limits.RUNS_COUNTED_AT_ONCE
+        while True:
+            query = f"SELECT count(*), max(number) FROM ({batch})"  # noqa: S608
+            count, after = self._sql.rows(query, (status.value, namespace, after, size))[0]
+            total += count
+            yield
+            if count < size:
+                return total
 
     def newest_step(self, log: int, *, with_bookkeeping: bool = True) -> Generator[None, None, str | None]:
         """Return `EndedLease.newest_step` of a log of any length. Yields between batches."""
