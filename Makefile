@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -122,10 +122,16 @@ savers-table: setup   ## LangGraph's savers under faults, for docs/integrations/
 	$(LANGGRAPH) -m tests.bench.savers.table $(if $(WRITE),--write)
 
 LIBRARIES ?= build/libraries
-bench-libraries:   ## one agent with Tallystick, DBOS and LangGraph, killed and continued, in an environment of its own
+$(LIBRARIES)/.installed: pyproject.toml tests/bench/libraries/requirements.txt
 	$(PYTHON) -m venv $(LIBRARIES)
 	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check -e . -r tests/bench/libraries/requirements.txt
+	touch $@
+
+bench-libraries: $(LIBRARIES)/.installed   ## one agent with Tallystick, DBOS and LangGraph, killed and continued, in an environment of its own
 	$(LIBRARIES)/bin/python -m tests.bench.libraries
+
+bench-workflows: $(LIBRARIES)/.installed   ## workflows in turns with DBOS; needs postgresql; WRITE=1, QUICK=1, ONLY='start rate'
+	$(LIBRARIES)/bin/python -m tests.bench.workflows $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
 
 chaos: setup   ## random faults under load for MINUTES, every answer judged
 	$(BIN)/python -m tests.chaos --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED)) $(if $(OUT),--out $(OUT))

@@ -1,0 +1,1 @@
+"""Workflows beside those of DBOS: how soon runs begin, recover and stream, how many run, and what waiting costs."""
