@@ -20,7 +20,7 @@ from tests.bench.processes import rss_bytes
 from tests.bench.savers import postgres
 from tests.bench.timing import percentile
 from tests.bench.workflows import measures
-from tests.bench.workflows.sleeping import FEW, sleeping
+from tests.bench.workflows.sleeping import FEW, filled, sleeping
 from tests.bench.workflows.systems import Dbos, System, Tallystick
 from tests.bench.workflows.work import LEASE_S
 from tests.cluster.harness.cluster import Cluster
@@ -118,11 +118,12 @@ async def emit(systems: Mapping[str, System], plan: Plan) -> list[str]:
     return _row(f"from `emit` to a reader, {plan.streams} streams", found, _latency, "70 ms", is_met=is_met)
 
 
-async def sleeping_rows(folder: Path, plan: Plan) -> list[list[str]]:
+async def sleeping_rows(folder: Path, kept: Path, plan: Plan) -> list[list[str]]:
+    stores = {runs: await filled(kept, runs) for runs in (FEW, plan.sleeping)}
     async with contextlib.AsyncExitStack() as stack:
         systems = {
-            f"{runs:,} and {runs // FEW:,}": await stack.enter_async_context(sleeping(folder / str(runs), runs))
-            for runs in (FEW, plan.sleeping)
+            f"{runs:,} and {runs // FEW:,}": await stack.enter_async_context(sleeping(folder / str(runs), store, runs))
+            for runs, store in stores.items()
         }
         claims = await in_turns(systems, plan.rounds, lambda system: measures.start_ms(system, plan.start_s))
         await asyncio.sleep(plan.idle_s / 5)  # The nodes finish their writes.
@@ -161,8 +162,9 @@ def _print(*lines: Sequence[str]) -> None:
     print(*("| " + " | ".join(cells) + " |" for cells in lines), sep="\n", flush=True)
 
 
-async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence[str], *, write: bool) -> None:
+async def measure(folder: Path, given: argparse.Namespace, names: Sequence[str]) -> None:
     """Prints each row as soon as it is measured."""
+    plan, only, write = QUICK if given.quick else Plan(), given.only, given.write
     described = machine.describe(folder)
     if compared := [row for name, row in COMPARED.items() if name in only]:
         _print(COLUMNS, ["---"] * len(COLUMNS))
@@ -176,7 +178,7 @@ async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence
         if write and len(compared) == len(COMPARED):
             page.write("workflows", described | peers, COLUMNS, rows)
     if "sleeping" in only:
-        rows = await sleeping_rows(folder, plan)
+        rows = await sleeping_rows(folder, given.filled or folder, plan)
         _print(SLEEPING_COLUMNS, ["---"] * len(SLEEPING_COLUMNS), *rows)
         if write:
             page.write("sleeping runs", {"load": described["load"]}, SLEEPING_COLUMNS, rows)
@@ -188,13 +190,14 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=rows, default=rows, help="only these figures")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to see that it works")
     parser.add_argument("--no-dbos", action="store_true", help="only Tallystick")
+    parser.add_argument("--filled", type=Path, metavar="FOLDER", help="keep the sleeping runs here for the next time")
     parser.add_argument("--write", action="store_true", help="write each whole table to docs/reference/measurements.md")
     given, began_s = parser.parse_args(), time.monotonic()
     names = (NODES, FOLDER) if given.no_dbos else SYSTEMS
     if POSTGRES in names and postgres.programs() is None:
         parser.error("Postgres is not installed: run apt-get install postgresql, or pass --no-dbos")
     with tempfile.TemporaryDirectory(prefix="tallystick-bench-") as folder:
-        asyncio.run(measure(Path(folder), QUICK if given.quick else Plan(), given.only, names, write=given.write))
+        asyncio.run(measure(Path(folder), given, names))
     print(f"\nThis took {time.monotonic() - began_s:.0f} s.", file=sys.stderr)
 
 

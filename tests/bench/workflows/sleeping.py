@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -22,7 +23,7 @@ from tests.wait import until
 
 FEW: Final = 100
 """So many runs go to sleep through the worker. Any further ones are written into the database."""
-_THREE_DAYS_MS: Final = 3 * 86_400_000
+_YEAR_MS: Final = 365 * 86_400_000
 
 
 class Sleeping(Tallystick):
@@ -37,13 +38,24 @@ class Sleeping(Tallystick):
         return sum(map(cpu_s, [self._node_pid, *children(self._node_pid), self.workers[0].pid]))
 
 
+async def filled(parent: Path, runs: int) -> Path:
+    """Returns the data folder of a node with all but `FEW` of these runs. It is made unless `parent` has it."""
+    folder = parent / f"filled-{runs}"
+    if not folder.exists():
+        shutil.rmtree(parent / "filling", ignore_errors=True)
+        async with Cluster(parent / "filling", node_ids=("a",)) as cluster:
+            await cluster.stop("a")
+            data_folder = cluster.nodes["a"].plan.data_folder
+            await asyncio.to_thread(_fill, data_folder / "state.db", runs - FEW)
+            data_folder.rename(folder)
+    return folder
+
+
 @contextlib.asynccontextmanager
-async def sleeping(folder: Path, runs: int) -> AsyncIterator[Sleeping]:
+async def sleeping(folder: Path, filled_folder: Path, runs: int) -> AsyncIterator[Sleeping]:
     """Yields a system with so many sleeping runs, and a schedule for each 100 of them."""
+    shutil.copytree(filled_folder, folder / "a")
     async with Cluster(folder, node_ids=("a",)) as cluster:
-        await cluster.stop("a")
-        await asyncio.to_thread(_fill, cluster.nodes["a"].plan.data_folder / "state.db", runs - FEW)
-        await cluster.start("a")
         async with contextlib.AsyncExitStack() as stack:
             system = Sleeping(cluster)
             stack.push_async_callback(system.close)
@@ -52,8 +64,8 @@ async def sleeping(folder: Path, runs: int) -> AsyncIterator[Sleeping]:
             for first in range(0, runs // FEW, FEW):
                 agents = [system.client.agent(f"timer-{at}") for at in range(first, min(first + FEW, runs // FEW))]
                 await asyncio.gather(*(agent.schedule("yearly", "sleeper", cron="0 0 29 2 *") for agent in agents))
-            filled = [system.client.agent(f"asleep-{runs - FEW - 1}").get_run("1")] if runs > FEW else []
-            for run in (*real, *filled):
+            written = [system.client.agent(f"asleep-{runs - FEW - 1}").get_run("1")] if runs > FEW else []
+            for run in (*real, *written):
                 await until(lambda run=run: _is_waiting(run), "the runs sleep")
             yield system
 
@@ -72,7 +84,7 @@ def _fill(path: Path, count: int) -> None:
             claim = ClaimRuns(now, NAMESPACE, ("sleeper",), (10,), "", "", "filler", str(first), 10_000, len(names))
             claimed = _apply(database, [*starts, claim]).runs
             assert len(claimed) == len(names)
-            wake = now + _THREE_DAYS_MS + first
+            wake = now + _YEAR_MS + first
             _apply(
                 database,
                 [SuspendRun(now, Target(NAMESPACE, run.agent), run.number, run.epoch, wake) for run in claimed],
