@@ -1,0 +1,158 @@
+"""The chat backend and the research team run as their pages say, while workers and the leader are killed."""
+
+from __future__ import annotations
+
+import json
+import socket
+from contextlib import aclosing
+
+import httpx2
+import pytest
+
+from examples import model
+from tests.cluster.harness.cluster import Cluster
+from tests.support.example_workers import ModelServer, Programs, process_of
+from tests.wait import until
+
+
+@pytest.fixture
+def server():
+    with ModelServer() as running:
+        yield running
+
+
+def start_backend(programs):
+    """Returns a server process of the chat, and a client for it. Requests wait in the socket until it has started."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd, port = listener.fileno(), listener.getsockname()[1]
+        process = programs.start("uvicorn", "examples.chat.app:app", "--fd", str(fd), pass_fds=[fd])
+    return process, httpx2.AsyncClient(base_url=f"http://127.0.0.1:{port}/chats/", timeout=60, trust_env=False)
+
+
+async def say(http, turn, text, **options):
+    (await http.put(f"ann/turns/{turn}", json={"text": text}, params=options)).raise_for_status()
+
+
+async def read(http, turn, earlier=(), most=None):
+    """Returns the events of a turn. Like a browser that reconnects, it asks for those after the ones that it has."""
+    events, event = list(earlier), {}
+    headers = {"Last-Event-ID": earlier[-1]["id"]} if earlier else {}
+    async with (
+        http.stream("GET", f"ann/turns/{turn}", headers=headers) as response,
+        aclosing(response.aiter_lines()) as lines,
+    ):
+        async for line in lines:
+            if line and not line.startswith(":"):
+                event.update([line.split(": ", 1)])
+            elif event:
+                events.append({**event, **json.loads(event["data"])})
+                event = {}
+                if len(events) == most:
+                    break
+    return events
+
+
+def shown(events):
+    """Returns the text that a page shows after these events, and the status of the turn."""
+    steps = {}
+    for event in events[:-1]:
+        steps[event["step"]] = "" if event["event"] == "reset" else steps.get(event["step"], "") + event["value"]
+    return "".join(steps.values()), events[-1]["value"]
+
+
+async def questions(http, count):
+    async def listed():
+        found = (await http.get("ann")).json()["questions"]
+        return len(found) == count and {text: question for question, text in found.items()}
+
+    return await until(listed, f"the chat has {count} questions")
+
+
+async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader_are_killed(server, tmp_path):
+    async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect() as client:
+        with Programs(tmp_path, ",".join(cluster.endpoints), cluster.namespace, server) as programs:
+            backends = dict(start_backend(programs) for _ in range(2))
+            one, two = backends.values()
+            async with one, two:
+                server.held.add("is on its way")
+                await say(one, "1", "Where are 17 and 18?")
+                await say(two, "1", "Where are 17 and 18?")  # A repeated request starts nothing.
+                await say(two, "2", "Please refund 17 and 18.")
+                events = await read(one, "1", most=2)
+
+                victim = process_of((await client.agent("ann").get_run("1").info()).worker, backends)
+                victim.kill()
+                cluster.kill(await cluster.wait_for_leader())
+                server.release()
+                (http,) = [each for process, each in backends.items() if process is not victim]
+
+                events = await read(http, "1", events)
+                assert shown(events) == ("Order 17 is on its way. Order 18 is on its way.", "done")
+                assert "reset" in [event["event"] for event in events]
+                assert server.count("Where are") == 1
+
+                asked = await questions(http, 2)
+                for order, yes in (("17", True), ("18", False)):
+                    path = f"ann/questions/{asked[f'Refund order {order}?']}"
+                    (await http.put(path, params={"yes": yes})).raise_for_status()
+                assert shown(await read(http, "2")) == ("Order 17 is refunded. The refund was declined.", "done")
+
+                await say(http, "3", "Refund 19.")
+                await questions(http, 1)
+                (await http.delete("ann/turns/3")).raise_for_status()
+                assert shown(await read(http, "3")) == ("", "cancelled")
+
+                server.held.add("story")
+                await say(http, "4", "Tell a long story.")
+                events = await read(http, "4", most=2)
+                await say(http, "5", "Thanks.", if_busy="interrupt")
+                assert shown(await read(http, "4", events)) == ("Here is ", "cancelled")
+                assert shown(await read(http, "5")) == ("Here is my answer to: Thanks.", "done")
+
+                assert (await http.put("ann/turns/5", json={"text": "Another text."})).status_code == 400
+                chat = (await http.get("ann")).json()
+    with_tools = ["user", "assistant", "tool", "tool", "assistant"]
+    assert [message["role"] for message in chat["messages"]] == [*with_tools * 2, "user", "user", "user", "assistant"]
+    assert chat["questions"] == {}
+    assert programs.output.count("refunding order") == programs.output.count("refunding order 17") == 1
+    assert [tool["function"]["parameters"]["required"] for tool in server.requests[0]["tools"]] == [["order"]] * 2
+
+
+async def test_a_research_team_finishes_after_a_worker_and_the_leader_are_killed(server, tmp_path):
+    server.faults |= {"fact 2?": 503, "fact 3?": 200}
+    server.held.add("fact 20?")
+    async with Cluster(tmp_path) as cluster, cluster.connect() as client:
+        with Programs(tmp_path, ",".join(cluster.endpoints), cluster.namespace, server) as programs:
+            workers = [programs.work("examples.research.team", "--concurrency", "4", "--ttl", "3") for _ in range(3)]
+            main = programs.start("examples.research.team", "bees", "the life of bees")
+
+            await until(lambda: server.count("fact 20?"), "the last question is being answered", within_s=90)
+            finished = [run.agent async for run in client.runs(status="done")]
+            (last,) = [run async for run in client.runs(agent="bees/19")]
+            process_of(last.worker, workers).kill()
+            cluster.kill(await cluster.wait_for_leader())
+            calls = {name: server.count(f"fact {int(name.split('/')[1]) + 1}?") for name in finished}
+            server.release()
+            await until(lambda: main.poll() is not None, "the report is written", within_s=90)
+
+            assert main.returncode == 0
+            assert "Write a report on the life of bees from these 20 findings." in programs.output
+            runs = {run.agent: run async for run in client.runs()}
+            async with client.context("bees") as plan:
+                written = plan.to_json()
+    asked = [f"What is fact {number}?" for number in range(1, 21)]
+    assert written == {
+        "status": dict.fromkeys(asked, "done"),
+        "findings": {question: f"Here is my answer to: {question}" for question in asked},
+    }
+    assert [run.status for run in runs.values()] == ["done"] * 21
+    assert runs["bees/19"].recoveries >= 1
+    assert server.count("List 20") == 1
+    assert server.count("fact 2?") >= 2 and server.count("fact 3?") >= 2
+    assert calls and calls == {name: server.count(f"fact {int(name.split('/')[1]) + 1}?") for name in finished}
+
+
+async def test_the_model_is_a_fake_one_unless_an_address_is_set(monkeypatch):
+    monkeypatch.delenv("MODEL_URL", raising=False)
+
+    assert await model.ask("Hello") == "Here is my answer to: Hello"
