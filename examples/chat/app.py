@@ -4,7 +4,7 @@ import asyncio
 import json
 from contextlib import asynccontextmanager
 
-from fastapi import Body, FastAPI, Header, responses, sse
+from fastapi import Body, Depends, FastAPI, Header, responses, sse
 
 import tallystick
 from examples import model
@@ -12,7 +12,7 @@ from examples import model
 
 @tallystick.step
 async def track(order):
-    """Tell where an order is."""
+    """Return where an order is."""
     return f"Order {order} is on its way."
 
 
@@ -66,7 +66,13 @@ async def say(chat: str, turn_id: str, text: str = Body(embed=True), if_busy: st
     await client.agent(chat).start(turn, text, id=turn_id, if_busy=if_busy)
 
 
-@app.get("/chats/{chat}/turns/{turn_id}", response_class=sse.EventSourceResponse)
+@app.get("/chats/{chat}/turns/{turn_id}")
+async def status(chat: str, turn_id: str):
+    return await client.agent(chat).get_run(turn_id).status()
+
+
+# The dependency refuses an unknown turn before the stream has begun.
+@app.get("/chats/{chat}/turns/{turn_id}/events", response_class=sse.EventSourceResponse, dependencies=[Depends(status)])
 async def tokens(chat: str, turn_id: str, last_event_id: str = Header("0")):
     async for event in client.agent(chat).get_run(turn_id).output(after=last_event_id):
         yield sse.ServerSentEvent(id=str(event.seq), event=event.kind, data={"step": event.step, "value": event.value})

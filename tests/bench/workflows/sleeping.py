@@ -55,19 +55,18 @@ async def filled(parent: Path, runs: int) -> Path:
 async def sleeping(folder: Path, filled_folder: Path, runs: int) -> AsyncIterator[Sleeping]:
     """Yields a system with so many sleeping runs, and a schedule for each 100 of them."""
     shutil.copytree(filled_folder, folder / "a")
-    async with Cluster(folder, node_ids=("a",)) as cluster:
-        async with contextlib.AsyncExitStack() as stack:
-            system = Sleeping(cluster)
-            stack.push_async_callback(system.close)
-            await system.add_workers(1)
-            real = await asyncio.gather(*(system.start("sleeper") for _ in range(FEW)))
-            for first in range(0, runs // FEW, FEW):
-                agents = [system.client.agent(f"timer-{at}") for at in range(first, min(first + FEW, runs // FEW))]
-                await asyncio.gather(*(agent.schedule("yearly", "sleeper", cron="0 0 29 2 *") for agent in agents))
-            written = [system.client.agent(f"asleep-{runs - FEW - 1}").get_run("1")] if runs > FEW else []
-            for run in (*real, *written):
-                await until(lambda run=run: _is_waiting(run), "the runs sleep")
-            yield system
+    async with Cluster(folder, node_ids=("a",)) as cluster, contextlib.AsyncExitStack() as stack:
+        system = Sleeping(cluster)
+        stack.push_async_callback(system.close)
+        await system.add_workers(1)
+        real = await asyncio.gather(*(system.start("sleeper") for _ in range(FEW)))
+        for first in range(0, runs // FEW, FEW):
+            agents = [system.client.agent(f"timer-{at}") for at in range(first, min(first + FEW, runs // FEW))]
+            await asyncio.gather(*(agent.schedule("yearly", "sleeper", cron="0 0 29 2 *") for agent in agents))
+        written = [system.client.agent(f"asleep-{runs - FEW - 1}").get_run("1")] if runs > FEW else []
+        for run in (*real, *written):
+            await until(lambda run=run: _is_waiting(run), "the runs sleep")
+        yield system
 
 
 async def _is_waiting(run) -> bool:

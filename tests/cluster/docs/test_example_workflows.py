@@ -38,7 +38,7 @@ async def read(http, turn, earlier=(), most=None):
     events, event = list(earlier), {}
     headers = {"Last-Event-ID": earlier[-1]["id"]} if earlier else {}
     async with (
-        http.stream("GET", f"ann/turns/{turn}", headers=headers) as response,
+        http.stream("GET", f"ann/turns/{turn}/events", headers=headers) as response,
         aclosing(response.aiter_lines()) as lines,
     ):
         async for line in lines:
@@ -110,6 +110,8 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
                 assert shown(await read(http, "5")) == ("Here is my answer to: Thanks.", "done")
 
                 assert (await http.put("ann/turns/5", json={"text": "Another text."})).status_code == 400
+                assert (await http.get("ann/turns/6/events")).status_code == 400
+                assert (await http.get("ann/turns/4")).json() == "cancelled"
                 chat = (await http.get("ann")).json()
     with_tools = ["user", "assistant", "tool", "tool", "assistant"]
     assert [message["role"] for message in chat["messages"]] == [*with_tools * 2, "user", "user", "user", "assistant"]
