@@ -11,16 +11,18 @@ Rules of this file:
 from __future__ import annotations
 
 import ast
+import importlib
 import inspect
 import itertools
+import pkgutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Final
 
 from scripts import log_events
-from tallystick import errors
+from tallystick import errors, workflows
 from tallystick._folder import limits as folder_limits
 from tallystick._rpc import call_limits
 from tallystick.errors import REASONS, TallystickError
@@ -158,9 +160,14 @@ def _reason_rows() -> Iterator[tuple[str, ...]]:
 
 def _limits_page() -> str:
     lines = [
-        NOTE.format(source="limits.py of the packages in node/tallystick_node/"),
+        NOTE.format(source="limits.py of each package, and client/tallystick/workflows/"),
         _LIMITS_HEAD,
         *_table(("limit", "value", "applies to"), _constant_rows(limits)),
+        "",
+        "## Workflows in the client",
+        "The limits that nodes set for runs, inboxes and schedules are in the table above.",
+        "",
+        *_table(("limit", "value", "applies to"), _number_rows(workflows)),
         "",
         "## Shared contexts",
         *_table(("limit", "value", "applies to"), _constant_rows(context_limits)),
@@ -203,11 +210,21 @@ def _limits_page() -> str:
     return "\n".join(lines) + "\n"
 
 
-def _constant_rows(module: ModuleType) -> Iterator[tuple[str, ...]]:
-    """The constants of a module, each with the text that follows it."""
+def _number_rows(package: ModuleType) -> Iterator[tuple[str, ...]]:
+    """The public numbers of a package that keeps each limit beside the code that applies it."""
+    for found in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+        module = importlib.import_module(found.name)
+        numbers = {name for name, value in vars(module).items() if type(value) in (int, float) and name[0] != "_"}
+        yield from _constant_rows(module, numbers)
+
+
+def _constant_rows(module: ModuleType, only: Container[str] | None = None) -> Iterator[tuple[str, ...]]:
+    """The constants of a module, or `only` those with these names, each with the text that follows it."""
     body = ast.parse(inspect.getsource(module)).body
     for statement, following in itertools.pairwise(body):
         if not isinstance(statement, ast.AnnAssign) or not isinstance(statement.target, ast.Name):
+            continue
+        if only is not None and statement.target.id not in only:
             continue
         text = following.value if isinstance(following, ast.Expr) else None
         if not isinstance(text, ast.Constant) or not isinstance(text.value, str):

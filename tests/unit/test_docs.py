@@ -95,16 +95,38 @@ def test_generated_pages_hold_every_row() -> None:
     names = [name for name in vars(limits) if name.isupper()]
     assert len(names) > 15
     assert all(f"| `{name}` |" in pages["reference/limits.md"] for name in names)
+    of_workflows = pages["reference/limits.md"].split("## Workflows in the client")[1].split("\n#")[0]
+    assert all(f"| `{name}` |" in of_workflows for name in ("RUN_CALLS", "EVENT_BYTES", "MAX_RECOVERIES", "WAITING_S"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("owner", [tallystick.Client, tallystick.Agent, tallystick.Members])
+@pytest.mark.parametrize(
+    "owner", [tallystick.Client, tallystick.Agent, tallystick.Members, tallystick.RunHandle, tallystick.Worker]
+)
 def test_the_page_of_the_client_names_every_method(owner: type) -> None:
     page = (ROOT / "docs" / "reference" / "api.md").read_text(encoding="utf-8")
     missing = [
         name for name in vars(owner) if not name.startswith("_") and f"{name}(" not in page and f"`{name}`" not in page
     ]
     assert set(missing) <= {"name", "namespace", "endpoints"}
+
+
+@pytest.mark.parametrize("value", [tallystick.RunInfo, tallystick.OutputEvent, tallystick.ScheduleInfo])
+def test_the_page_of_the_client_names_every_field_of_workflows(value: type) -> None:
+    page = (ROOT / "docs" / "reference" / "api.md").read_text(encoding="utf-8")
+    (row,) = (line for line in page.splitlines() if line.startswith(f"| `{value.__name__}` |"))
+    assert [name for name in value.__annotations__ if f"`{name}`" not in row] == []
+
+
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md"])
+def test_the_files_and_folders_that_a_page_names_exist(page: str) -> None:
+    node = ROOT / "node" / "tallystick_node"
+    starts = "|".join(
+        ["client", "node", "proto", "tests", "api", "consensus", "core", "encoding", "services", "storage"]
+    )
+    named = re.findall(rf"`((?:{starts})/[\w/.]*)`", (ROOT / page).read_text(encoding="utf-8"))
+    assert len(named) > 20
+    assert [name for name in named if not (ROOT / name).exists() and not (node / name).exists()] == []
 
 
 def test_the_changelog_has_this_version() -> None:
