@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 
 from tallystick import Invalid, Reason
+from tallystick._model.digests import digest_of
+from tallystick._model.listings import QUESTIONS
 from tallystick_node.core import limits
 from tallystick_node.core.leases import AcquireLease, ExpireLease
 from tallystick_node.core.types import Refusal
@@ -236,6 +238,63 @@ def test_a_claim_without_cluster_time_fires_no_timer_and_begins_no_time_limit(st
     claimed = store.do(replace(claim(now=LATER, limit=9), ignores_time=True)).runs
     found = [(run.agent, run.deadline_unix_ms, run.cancel) for run in claimed]
     assert found == [("begun", NOW + 5, Cancel.NONE), ("new", 0, Cancel.NONE)]
+
+
+def test_runs_keep_their_order_although_the_clocks_of_nodes_differ(store):
+    store.all([start(run_id="first"), replace(start(run_id="second"), time_unix_ms=NOW - 500)])
+    assert store.claim().id == "first"
+
+
+def test_a_cancel_that_comes_just_before_a_suspension_is_not_lost(store):
+    store.start()
+    for knows_cancel, status in [(False, RunStatus.QUEUED), (True, RunStatus.WAITING)]:
+        run = store.claim()
+        store.do(runs.CancelRun(NOW, target(), "r"))
+        store.do(runs.SuspendRun(NOW, run.target, run.number, run.epoch, LATER, knows_cancel=knows_cancel))
+        assert store.now(run).status is status
+
+
+def test_queue_inbox_and_schedules_refuse_more_than_their_limits(store, monkeypatch):
+    for name in ("QUEUED_RUNS", "INBOX_MESSAGES", "SCHEDULES"):
+        monkeypatch.setattr(limits, name, 1)
+
+    def reasons(name):
+        message, scheduled = inbox.SendMessage(NOW, target(), name, b"1"), replace(schedule("a", LATER), name=name)
+        return [getattr(each, "reason", None) for each in store.all([start(run_id=name), message, scheduled])]
+
+    assert reasons("first") == reasons("first") == [None] * 3
+    assert reasons("second") == [Reason.RUN_QUOTA, Reason.INBOX_QUOTA, Reason.RUN_QUOTA]
+
+
+def test_a_worker_that_has_lost_its_lease_changes_nothing(store):
+    store.start()
+    message, lost = store.do(inbox.SendMessage(NOW, target(), "k", b"1")).message, store.claim()
+    taking, emitting = take(target(), lost.epoch, message, "s"), emit(lost, OutputEvent(OutputKind.VALUE, "s", 1, b"1"))
+    store.all([taking, emitting, emitting, ExpireLease(NOW, lost.target, lost.epoch, 0)])
+    run = store.claim()
+    outcomes = store.all([taking, replace(emitting, batch=2), end(lost)])
+    assert [each.reason for each in outcomes] == [Reason.STALE_OWNER] * 3
+    assert (store.now(run), run.outputs) == (run, 1)
+
+
+def test_a_paused_store_fires_no_schedule(store):
+    store.do(schedule("a", NOW))
+    store.rows.set_paused(is_paused=True)
+    fire = schedules.FireSchedule(NOW, target(), "s", NOW, LATER)
+    assert store.do(fire).schedule.last_run == 0
+    assert store.all([runs.ResumeRuns(NOW), fire])[1].schedule.last_run
+
+
+def test_a_question_that_is_answered_or_withdrawn_wakes_its_run_in_the_same_command(store):
+    question = f"{QUESTIONS}{digest_of('a')}/q"
+    store.start()
+    for ending in (append([set_op("/answer", "1")], agent=question), delete_agent(question)):
+        run = store.claim()
+        store.all([delete_agent(question), append([set_op("/text", "1")], agent=question)])
+        store.do(runs.SuspendRun(NOW, run.target, run.number, run.epoch, questions=("q",)))
+        assert store.now(run).status is RunStatus.WAITING
+        store.do(ending)
+        assert store.now(run).status is RunStatus.QUEUED
 
 
 def test_a_schedule_fires_although_a_client_has_taken_the_id_of_its_run(store):
