@@ -16,11 +16,14 @@ from tallystick_node.core.workflows import inbox, output, runs, schedules
 from tallystick_node.core.workflows.records import Cancel, OutputEvent, OutputKind, RunStatus, Work
 from tallystick_node.encoding.commands import decode_commands, encode_command
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
+from tallystick_node.storage.encryption.databases import encrypted_databases
 from tallystick_node.storage.errors import DatabaseDamagedError, DiskFullError
 from tallystick_node.storage.state import workflows
 from tallystick_node.storage.state.database import Database
 from tallystick_node.storage.state.sql_schema import FORMAT
 from tallystick_node.storage.state.verify import verify
+from tests.cluster.harness.planted import files_with
+from tests.unit.storage.encryption.database_helpers import BOTH, PLANTED
 from tests.unit.storage.state.helpers import START_MS, append, delete_agent, set_op, target
 
 NOW = START_MS
@@ -127,6 +130,18 @@ def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
         assert full.database.digest == store.database.digest
 
 
+@pytest.mark.parametrize("copy", [Database.export, Database.rewrite], ids=["snapshot", "compaction"])
+@pytest.mark.parametrize("keys", [None, BOTH], ids=["plain", "encrypted"])
+def test_a_copy_of_the_file_has_the_runs_and_is_encrypted_like_it(tmp_path, copy, keys):
+    with encrypted_databases(tmp_path, keys):
+        with closing(Store(tmp_path / "state.db")) as store:
+            store.all([start(run_id=PLANTED), inbox.SendMessage(NOW, target(), PLANTED, b"1"), schedule("a", LATER)])
+            copy(store.database, tmp_path / "copy.db")
+            assert bool(files_with(PLANTED, tmp_path)) == (keys is None)
+        with closing(Store(tmp_path / "copy.db")) as store:
+            assert (store.claim().id, store.rows.first_message(target()).key) == (PLANTED, PLANTED)
+
+
 def test_checksums_do_not_depend_on_which_characters_python_knows(store, monkeypatch):
     row_sum, texts = workflows.row_sum, []
     monkeypatch.setattr(workflows, "row_sum", lambda *row: texts.append(repr(row)) or row_sum(*row))
@@ -186,7 +201,6 @@ def test_repeated_requests_of_a_worker_change_nothing(store):
     store.all([start("a"), start("b"), start("a", "next")])
     (run,) = store.do(claim()).runs
     assert store.do(claim()).runs == (run,)
-    assert store.do(replace(claim(), namespace="other")).runs == ()
     suspend = runs.SuspendRun(NOW, run.target, run.number, run.epoch, wake_unix_ms=NOW)
     store.do(suspend)
     again = store.claim()
@@ -194,6 +208,34 @@ def test_repeated_requests_of_a_worker_change_nothing(store):
     store.do(end(again))
     following = store.claim()
     assert store.do(end(again)).replayed and store.now(following).status is RunStatus.RUNNING
+
+
+@pytest.mark.parametrize("work", [("other", "", ""), ("demo", "b", ""), ("demo", "", "a")])
+def test_the_name_of_another_worker_gives_no_runs_beyond_the_own_agents(store, work):
+    namespace, prefix, agent = work
+    store.all([start("a/1"), claim(), runs.CancelRun(NOW, target("a/1"), "r")])
+    assert store.do(replace(claim(prefix, agent), namespace=namespace)).runs == ()
+    assert store.rows.cancelled_of(Work(namespace, ["w"], prefix, agent), "worker") == []
+
+
+def test_a_run_without_a_timer_is_due_although_the_clock_has_gone_back(store):
+    store.all([start("a"), start("a", "second"), start("later", at_unix_ms=NOW + 1)])
+    run = store.claim(now=1000)
+    store.do(runs.SuspendRun(NOW, run.target, run.number, run.epoch, LATER, wants_message=True))
+    assert store.do(claim(now=1000)).runs == ()
+    store.do(inbox.SendMessage(NOW, target(), "k", b"1"))
+    assert store.rows.first_due(Work("demo", ["w"], "", ""), 1000) == (0, run.number)
+    store.do(end(store.claim(now=1000)))
+    assert store.claim(now=1000).id == "second"
+
+
+def test_a_claim_without_cluster_time_fires_no_timer_and_begins_no_time_limit(store):
+    store.all([start("later", at_unix_ms=NOW + 1), start("begun", timeout_ms=5), start("new", timeout_ms=5)])
+    begun = store.claim("begun")
+    store.do(ExpireLease(NOW, begun.target, begun.epoch, 0))
+    claimed = store.do(replace(claim(now=LATER, limit=9), ignores_time=True)).runs
+    found = [(run.agent, run.deadline_unix_ms, run.cancel) for run in claimed]
+    assert found == [("begun", NOW + 5, Cancel.NONE), ("new", 0, Cancel.NONE)]
 
 
 def test_a_schedule_fires_although_a_client_has_taken_the_id_of_its_run(store):
@@ -307,7 +349,7 @@ def test_the_work_for_a_run_does_not_grow_with_the_number_of_runs(store, others,
         store.rows.due_schedules(work, NOW, 1)
         store.start(f"y/new{count}")
         run = store.claim("", prefix=prefix)
-        store.rows.cancelled_of("worker")
+        store.rows.cancelled_of(work, "worker")
         store.all([runs.CancelRun(NOW, run.target, run.id), end(run), runs.RemoveEndedRuns(NOW, NOW, NOW)])
         store.database._sql._connection.set_progress_handler(None, 0)
         return len(done)
