@@ -319,8 +319,17 @@ def _imports(modules: dict[str, ast.Module], used: set[str]) -> str:
     for name in sorted(wanted - set(_TWINS.values()) - set(dir(builtins))):
         if name not in sources:
             raise SystemExit(f"no import gives {name}")
+        if name.isupper() and len(_constants_named(name, modules)) > 1:
+            raise SystemExit(f"two modules give the constant {name}, and a default would get the wrong one: rename one")
         lines.append(f"from {sources[name]} import {name}")
     return "\n".join(lines)
+
+
+def _constants_named(name: str, modules: dict[str, ast.Module]) -> set[str]:
+    """The modules that define a constant which these modules use."""
+    found = {owner for owner, module in modules.items() if name in map(_defined, module.body)}
+    imports = (item for module in modules.values() for item in module.body if isinstance(item, ast.ImportFrom))
+    return found | {str(item.module) for item in imports if any(alias.name == name for alias in item.names)}
 
 
 def _defined(node: ast.stmt) -> str:

@@ -117,6 +117,7 @@ from tallystick.runs.questions import Question
 from tallystick.runs.step_values import Step, StepError
 from tallystick.runs.steps import BegunStep, StepOperations, Steps
 from tallystick.runs.turn import OnOpen, Turn
+from tallystick.schemas.bulk_migration import MIGRATED_AT_ONCE
 from tallystick.schemas.known_schemas import SchemaKnowledge
 from tallystick.schemas.migration_results import Brought, MigrationReport, OnProgress
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot
@@ -1848,7 +1849,7 @@ class SyncAgent:
         The time is stored, so a restart doesn't change it. A run that sleeps for long holds no worker.
 
         Args:
-            key: tells this call from the sleeps of parallel threads or tasks, as in `random_id`.
+            key: distinguishes this call from the sleeps of parallel threads or tasks, as in `random_id`.
         """
         self._portal.run(self._inner.sleep(until, key=key))
 
@@ -1856,7 +1857,7 @@ class SyncAgent:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.
 
         Args:
-            key: tells this call from those of parallel threads or tasks, as in `random_id`.
+            key: distinguishes this call from those of parallel threads or tasks, as in `random_id`.
         """
         return self._portal.run(self._inner.now(key=key))
 
@@ -1864,7 +1865,7 @@ class SyncAgent:
         """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones.
 
         Args:
-            key: tells this call from others, which are otherwise known by their order. Parallel threads need one each,
+            key: distinguishes this call from others, which are otherwise known by their order. Parallel threads need one each,
                 and so do parallel tasks that use `asyncio.sleep` or `asyncio.to_thread` between their calls.
 
         Raises:
@@ -3732,7 +3733,7 @@ class SyncSchemas:
         *,
         branches: bool = False,
         progress: OnProgress | None = None,
-        concurrency: int = CONCURRENCY,
+        concurrency: int = MIGRATED_AT_ONCE,
         timeout_s: float | None = None,
     ) -> MigrationReport:
         """Migrate the states of all agents with a name prefix to a schema version, with the upcasters of this client.

@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
 from tallystick._model import convert
@@ -72,7 +72,7 @@ from tallystick.workflows import handle
 from tallystick.workflows.decorator import Workflow, stored_call
 from tallystick.workflows.execution import Execution as WorkflowExecution
 from tallystick.workflows.execution import current_execution
-from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
 from tallystick.workflows.values import ScheduleInfo
 
@@ -80,8 +80,6 @@ if TYPE_CHECKING:
     from tallystick._client import Client
 
 DEFAULT_TAIL: Final = 100
-
-ResultT = TypeVar("ResultT")
 
 
 class Agent:
@@ -1143,7 +1141,7 @@ class Agent:
         The time is stored, so a restart doesn't change it. A run that sleeps for long holds no worker.
 
         Args:
-            key: tells this call from the sleeps of parallel threads or tasks, as in `random_id`.
+            key: distinguishes this call from the sleeps of parallel threads or tasks, as in `random_id`.
         """
         await self._execution("sleep").sleep(until, key)
 
@@ -1151,7 +1149,7 @@ class Agent:
         """In a workflow of this agent, return the cluster's time in UTC. A later execution gets the same time.
 
         Args:
-            key: tells this call from those of parallel threads or tasks, as in `random_id`.
+            key: distinguishes this call from those of parallel threads or tasks, as in `random_id`.
         """
         return to_time(await self._execution("now").recorded_now(key))
 
@@ -1159,7 +1157,7 @@ class Agent:
         """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones.
 
         Args:
-            key: tells this call from others, which are otherwise known by their order. Parallel threads need one each,
+            key: distinguishes this call from others, which are otherwise known by their order. Parallel threads need one each,
                 and so do parallel tasks that use `asyncio.sleep` or `asyncio.to_thread` between their calls.
 
         Raises:

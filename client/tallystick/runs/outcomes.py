@@ -104,6 +104,8 @@ class Outcomes:
         self.continues(scope)
         with scope.order.looking():
             call = await self._counted(call)
+            if self._is_void(call):
+                return replace(call, began=scope.order.now())
             failure = self.notes.get(FAILURE, call.key)
             if failure is None and (call.name in self._completed or not call.name.startswith(self._run)):
                 call = replace(call, found=await self._log.find(call.name))
@@ -216,6 +218,10 @@ class Outcomes:
             return
         with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
             await self.notes.forget(notes)
+
+    def _is_void(self, _call: Call) -> bool:
+        """Return whether the code never got the outcome that is stored for a call. Only a workflow knows that."""
+        return False
 
     async def _counted(self, call: Call) -> Call:
         caller, scope = call.caller, call.caller.scope

@@ -28,7 +28,7 @@ from tallystick.schemas.state_migrator import StateMigrator
 from tallystick.schemas.upcasters import UpcasterChain
 from tallystick.v1 import common_pb2, state_pb2
 
-CONCURRENCY: Final = 8
+MIGRATED_AT_ONCE: Final = 8
 """Default number of agents that are migrated at the same time."""
 
 MAX_CONCURRENCY: Final = 64

@@ -22,7 +22,7 @@ from tallystick._rpc.repeating import if_undecided
 from tallystick.errors import Conflict, Denied, Invalid, NotFound, Unavailable, Undecided
 from tallystick.history.diff import same
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
-from tallystick.schemas.bulk_migration import CONCURRENCY, MAX_CONCURRENCY, BulkMigration
+from tallystick.schemas.bulk_migration import MAX_CONCURRENCY, MIGRATED_AT_ONCE, BulkMigration
 from tallystick.schemas.migration_results import MigrationReport, OnProgress
 from tallystick.schemas.pydantic_models import Model, document_of
 from tallystick.schemas.upcasters import UpcasterChain
@@ -199,7 +199,7 @@ class Schemas:
         *,
         branches: bool = False,
         progress: OnProgress | None = None,
-        concurrency: int = CONCURRENCY,
+        concurrency: int = MIGRATED_AT_ONCE,
         timeout_s: float | None = None,
     ) -> MigrationReport:
         """Migrate the states of all agents with a name prefix to a schema version, with the upcasters of this client.

@@ -74,6 +74,7 @@ _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
 _LONGEST_NAP_S: Final = 60.0
 """A sleep looks at cluster time again after this long, since the worker's clock may drift."""
+_UNKNOWN_TIME_S: Final = 0.5
 _OVER: Final = 0
 """The end of a wait that only looks."""
 _QUESTION_ID_CHARS: Final = 8
@@ -179,12 +180,14 @@ class Execution(Run):
         self._unseen: dict[str, None] = {}
         self._spare_receives: WeakKeyDictionary[Scope, list[int]] = WeakKeyDictionary()
         self._code: asyncio.Future[object] | None = None
+        self._scope = Scope(self)
         self._tasks = Code(self)
         self._overtaken: dict[str, WeakSet[object]] = {}
         self._is_kept_awake = False
         self._is_replaying = True
         self._wants_cancel = bool(stored.cancel)
         self._has_cancelled = False
+        self._cancelling: asyncio.Task[None] | None = None
         self._before_cancel: list[asyncio.Future[None]] = []
         self._patience_s = WAITING_S
         self._is_handed_back = False
@@ -217,7 +220,7 @@ class Execution(Run):
                 await self._end(*await self._run_code())
         finally:
             self._mark_over()
-            for task in (*watchers, self._code, self._suspending):
+            for task in (*watchers, self._code, self._suspending, self._cancelling):
                 if task is not None:
                     task.cancel()
             await asyncio.wait(watchers)
@@ -225,10 +228,13 @@ class Execution(Run):
     def cancel(self) -> None:
         """Give the code the cancel that is stored: now, or once it has got its kept results."""
         self._wants_cancel = True
-        if not self._is_replaying and (self._blocking is None or self._activity.waits):
+        if self._is_replaying or self._has_cancelled:
+            if self._idle_timer is None:
+                self._changed()
+        elif self._blocking is None:
+            self._cancelling = self._cancelling or asyncio.create_task(self._cancel_in_turn())
+        elif self._activity.waits:
             self._deliver_cancel()
-        elif self._idle_timer is None:
-            self._changed()
 
     def press(self) -> None:
         """Give up the worker sooner if the code only waits, since other runs are ready."""
@@ -252,7 +258,9 @@ class Execution(Run):
 
     async def now_unix_ms(self) -> int:
         """Return cluster time."""
-        return (await self._own_run()).now_unix_ms
+        while (found := await self._own_run()).is_time_unknown:  # noqa: ASYNC110 - until the clocks agree
+            await asyncio.sleep(_UNKNOWN_TIME_S)
+        return found.now_unix_ms
 
     def has_read(self, seq: int) -> None:
         """Record that the code has read the state at a seq, which a retry needs again."""
@@ -575,7 +583,7 @@ class Execution(Run):
 
     async def _run_code(self) -> tuple[workflow_pb2.RunStatus.ValueType, JSON]:
         """Return the status and the result with which the run ends, or raise `Suspended`."""
-        scope = Scope(self)
+        scope = self._scope
         try:
             result = await self._call_function(scope)
             await self._check_not_over()
@@ -608,7 +616,8 @@ class Execution(Run):
         ends: list[asyncio.Future[Any]] = [code, self._over]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if self._over.done():
-            await asyncio.wait([code], timeout=_UNWIND_S)
+            is_in_step = self._blocking is not None and self._suspending is None  # Nothing can interrupt its thread.
+            await asyncio.wait([code], timeout=0 if is_in_step else _UNWIND_S)
             raise Suspended
         return code.result()
 
@@ -652,7 +661,8 @@ class Execution(Run):
             unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self._unseen,  # A retry gets them.
             actor=self.store.actor,
         )
-        await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
+        async with self._gate.write():  # A pause writes under the run's lease, which this ends.
+            await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
         self.is_end_stored = True
 
     async def _watch_lease(self) -> None:
@@ -750,7 +760,8 @@ class Execution(Run):
             await self.outcomes.notes.write()
             await self._output.flush()
             await self._calls.background.settle(self.agent[1])
-            await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
+            async with self._gate.write():
+                await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
         except TallystickError as error:
             if error.reason is Reason.RUN_CIRCLE:
                 self._suspending, awaited = None, int(error.metadata["awaited"])
@@ -765,6 +776,7 @@ class Execution(Run):
             self._interrupt(Suspended(), lambda _: True)
             self._changed()
             self._lease.lose()
+            self._gate.open()
 
     def _interrupt(self, error: BaseException, which: Callable[[Wait], bool]) -> None:
         for wait, interrupt in self._activity.waits.items():
@@ -791,6 +803,11 @@ class Execution(Run):
         await caller.scope.order.turn(math.inf)
         self.loop.call_soon(self._deliver_cancel)  # A task that cancels itself would get the error twice.
         await cancelled
+
+    async def _cancel_in_turn(self) -> None:
+        """Deliver the cancel once the code has seen the results that were returned. Later ones wait behind it."""
+        await self._scope.order.turn(math.inf)
+        self._deliver_cancel()
 
     def _take_cancel(self) -> bool:
         """Return True once, if the run is to be cancelled."""
@@ -824,9 +841,9 @@ class _GatedOutcomes(Outcomes):
             await execution.before_recall(call)
             with execution.reaching_store():
                 call = await super().recall(call)
-            if not call.is_kept or execution.got_cancel(call):
+            if not call.is_kept:
                 await execution.before_making(call)
-                is_made = not call.is_kept
+                is_made = True
         except (asyncio.CancelledError, Cancelled) as error:
             if call.key:
                 execution.note_cancel(call, error)
@@ -842,8 +859,14 @@ class _GatedOutcomes(Outcomes):
             self._execution.raise_if_lost(error)
             self._execution.note_cancel(call, error)
             await super().ended(call, error, is_poll=is_poll)
+        except asyncio.CancelledError as cancel:
+            self._execution.note_cancel(call, cancel)
+            raise
         finally:
             self._execution.call_ends(call.caller.scope)
+
+    def _is_void(self, call: Call) -> bool:
+        return self._execution.got_cancel(call)
 
     def continues(self, scope: Scope) -> None:
         if self._execution.is_expected_cancel(scope.cancelled):

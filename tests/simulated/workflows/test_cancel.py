@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -83,3 +84,41 @@ async def test_a_parent_that_hears_late_of_its_cancel_ends_as_cancelled_with_its
         await asyncio.sleep(5)
     statuses = {each.agent: each.status async for each in client.runs()}
     assert (statuses, happened) == ({"a": "cancelled", "child": "cancelled", "helper": "done"}, ["tidied"])
+
+
+@tallystick.step(attempts=1)
+async def book(number):
+    await asyncio.sleep(0.1)
+    if number == 1:
+        raise ValueError("sold out")
+
+
+@tallystick.workflow
+async def booking(agent):
+    number = 0
+    try:
+        for number in range(3):
+            with suppress(ValueError):
+                await asyncio.gather(book(number)) if number == 2 else await book(number)
+        number = 3
+        await agent.receive()
+    except asyncio.CancelledError:
+        await note([agent.name, number])
+        await agent.sleep(60)
+        raise
+
+
+@pytest.mark.slow
+@simulated(nodes=3)
+async def test_a_cancel_that_comes_while_an_outcome_is_stored_stays_at_that_call(cluster, client):
+    async def cancel_after(number):
+        run = await client.agent(f"a{number}").start(booking)
+        await asyncio.sleep(0.1 + number * 0.007)
+        await run.cancel()
+        with pytest.raises(RunCancelled):
+            await run.result()
+
+    async with client.worker(booking, concurrency=100):
+        await asyncio.gather(*map(cancel_after, range(60)))
+    assert sorted(name for name, _ in happened) == sorted(f"a{number}" for number in range(60))
+    assert {number for _, number in happened} == {0, 1, 2, 3}

@@ -163,3 +163,25 @@ async def test_a_claim_without_an_answer_costs_no_recovery(cluster, client, monk
         run = await client.agent("a").start(job, "a")
         await run.result(timeout_s=10)
     assert (len(lost), (await run.info()).recoveries) == (1, 0)
+
+
+@tallystick.workflow
+async def pausable(agent, then):
+    await slow("one")
+    await asyncio.sleep(2) if then == "end" else await agent.sleep(60)
+
+
+@pytest.mark.parametrize("then", ["end", "wait"])
+@simulated()
+async def test_a_run_keeps_its_lease_for_a_pause_that_it_has_granted(cluster, client, then):
+    agent = client.agent("a")
+    async with client.worker(pausable):
+        run = await agent.start(pausable, then)
+        await has_happened("one")
+        await asyncio.sleep(1.1)
+        async with agent.pause():
+            assert await run.status() == "running"
+            await asyncio.sleep(10)
+            await agent.append(ops.set("/edited", 1))
+        await run.result()
+    assert (await run.info()).recoveries == 0
