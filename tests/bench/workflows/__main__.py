@@ -17,10 +17,9 @@ from typing import Final
 
 from tests.bench import machine, page
 from tests.bench.processes import rss_bytes
-from tests.bench.savers import postgres
 from tests.bench.timing import percentile
 from tests.bench.workflows import measures
-from tests.bench.workflows.sleeping import FEW, filled, sleeping
+from tests.bench.workflows.sleeping import FEW, sleeping
 from tests.bench.workflows.systems import Dbos, System, Tallystick
 from tests.bench.workflows.work import LEASE_S
 from tests.cluster.harness.cluster import Cluster
@@ -60,6 +59,8 @@ async def started(folder: Path, names: Sequence[str]) -> AsyncIterator[dict[str,
         if SQLITE in names:
             systems[SQLITE] = Dbos(f"sqlite:///{folder}/dbos.db")
         if POSTGRES in names:
+            from tests.bench.savers import postgres  # It needs psycopg, which comes with DBOS.
+
             systems[POSTGRES] = Dbos(stack.enter_context(postgres.started()).url())
         for system in systems.values():
             stack.push_async_callback(system.close)
@@ -118,12 +119,11 @@ async def emit(systems: Mapping[str, System], plan: Plan) -> list[str]:
     return _row(f"from `emit` to a reader, {plan.streams} streams", found, _latency, "70 ms", is_met=is_met)
 
 
-async def sleeping_rows(folder: Path, kept: Path, plan: Plan) -> list[list[str]]:
-    stores = {runs: await filled(kept, runs) for runs in (FEW, plan.sleeping)}
+async def sleeping_rows(folder: Path, plan: Plan) -> list[list[str]]:
     async with contextlib.AsyncExitStack() as stack:
         systems = {
-            f"{runs:,} and {runs // FEW:,}": await stack.enter_async_context(sleeping(folder / str(runs), store, runs))
-            for runs, store in stores.items()
+            f"{runs:,} and {runs // FEW:,}": await stack.enter_async_context(sleeping(folder / str(runs), runs))
+            for runs in (FEW, plan.sleeping)
         }
         claims = await in_turns(systems, plan.rounds, lambda system: measures.start_ms(system, plan.start_s))
         await asyncio.sleep(plan.idle_s / 5)  # The nodes finish their writes.
@@ -162,9 +162,8 @@ def _print(*lines: Sequence[str]) -> None:
     print(*("| " + " | ".join(cells) + " |" for cells in lines), sep="\n", flush=True)
 
 
-async def measure(folder: Path, given: argparse.Namespace, names: Sequence[str]) -> None:
+async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence[str], *, write: bool) -> None:
     """Prints each row as soon as it is measured."""
-    plan, only, write = QUICK if given.quick else Plan(), given.only, given.write
     described = machine.describe(folder)
     if compared := [row for name, row in COMPARED.items() if name in only]:
         _print(COLUMNS, ["---"] * len(COLUMNS))
@@ -178,7 +177,7 @@ async def measure(folder: Path, given: argparse.Namespace, names: Sequence[str])
         if write and len(compared) == len(COMPARED):
             page.write("workflows", described | peers, COLUMNS, rows)
     if "sleeping" in only:
-        rows = await sleeping_rows(folder, given.filled or folder, plan)
+        rows = await sleeping_rows(folder, plan)
         _print(SLEEPING_COLUMNS, ["---"] * len(SLEEPING_COLUMNS), *rows)
         if write:
             page.write("sleeping runs", {"load": described["load"]}, SLEEPING_COLUMNS, rows)
@@ -190,14 +189,11 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=rows, default=rows, help="only these figures")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to see that it works")
     parser.add_argument("--no-dbos", action="store_true", help="only Tallystick")
-    parser.add_argument("--filled", type=Path, metavar="FOLDER", help="keep the sleeping runs here for the next time")
     parser.add_argument("--write", action="store_true", help="write each whole table to docs/reference/measurements.md")
     given, began_s = parser.parse_args(), time.monotonic()
     names = (NODES, FOLDER) if given.no_dbos else SYSTEMS
-    if POSTGRES in names and postgres.programs() is None:
-        parser.error("Postgres is not installed: run apt-get install postgresql, or pass --no-dbos")
     with tempfile.TemporaryDirectory(prefix="tallystick-bench-") as folder:
-        asyncio.run(measure(Path(folder), given, names))
+        asyncio.run(measure(Path(folder), QUICK if given.quick else Plan(), given.only, names, write=given.write))
     print(f"\nThis took {time.monotonic() - began_s:.0f} s.", file=sys.stderr)
 
 
