@@ -273,6 +273,8 @@ def _prepare(
     has_documents = _verify(making)
     if restore_id.time_unix_ms:
         _raise_epochs(making / STATE_NAME, restore_id.time_unix_ms)
+    with closing(open_sql(making / STATE_NAME, busy_timeout_s=0)) as sql:
+        pause_workflows(sql)
     with closing(Database.open(making / STATE_NAME, checked_bytes=0)) as database:
         old = decode_members(database.members) if database.members is not None else Members.of(())
         if restore_id.group == old.group:
@@ -304,7 +306,6 @@ def _prepare(
 def _raise_epochs(path: Path, time_unix_ms: int) -> None:
     with closing(open_sql(path, busy_timeout_s=0)) as sql:
         save_epoch_floor(sql, max(min(time_unix_ms, _LAST_UNIX_MS) * 1000, highest_epoch(sql) + _EPOCHS_BEYOND))
-        pause_workflows(sql)
 
 
 def _new_members(members: Members, old: Members, restore_id: RestoreId) -> Members:

@@ -55,7 +55,7 @@ class RunRecord(NamedTuple):
         has_turn: it was claimed and has not ended, so the agent's other runs wait.
         due_unix_ms: its place in the agent's queue. If it has the turn, the time at which it continues, or `NEVER`.
         ready_unix_ms: from then on a worker can claim it. It is 0 while another run or a lease is in the way.
-        is_delayed: it was started for a later time.
+        has_timer: it was started for a later time, or it waits. Other runs are due whatever the clocks say.
         timeout_ms, deadline_unix_ms: its time limit, and the end of that, counted from its first claim; 0 if none.
         holder, claim, epoch: the worker that claimed it last, the key of that request, and the epoch of its lease.
         claims: how often it was claimed.
@@ -82,7 +82,7 @@ class RunRecord(NamedTuple):
     due_unix_ms: int
     parent: int = 0
     schedule: str = ""
-    is_delayed: bool = False
+    has_timer: bool = False
     timeout_ms: int = 0
     status: RunStatus = RunStatus.QUEUED
     cancel: Cancel = Cancel.NONE
@@ -188,6 +188,16 @@ class Schedule(NamedTuple):
     last_run: int = 0
 
 
+class PendingCancel(NamedTuple):
+    """A cancel that has yet to reach the children of a run whose numbers are above `after` and at most `upto`."""
+
+    parent: int
+    why: Cancel
+    is_forced: bool
+    after: int
+    upto: int
+
+
 class WorkflowEvent(NamedTuple):
     """A command has changed rows of workflows, and `hash` covers the changes. Only the newest such event is stored."""
 
@@ -208,6 +218,11 @@ class Work(NamedTuple):
     prefix: str
     agent: str
 
+    def covers(self, run: RunRecord) -> bool:
+        """Return whether the run belongs to one of these agents, for which the worker's rights were checked."""
+        is_own = run.agent == self.agent if self.agent else run.agent.startswith(self.prefix)
+        return is_own and run.namespace == self.namespace
+
 
 class WorkflowTables(Protocol):
     """The tables of workflows. Before `create`, they are empty."""
@@ -227,6 +242,11 @@ class WorkflowTables(Protocol):
         ...
 
     def set_paused(self, *, is_paused: bool) -> None: ...
+
+    @property
+    def last_number(self) -> int:
+        """The highest number that a run, message or schedule has had."""
+        ...
 
     def next_number(self) -> int:
         """Return a number that no run, message or schedule has had."""
@@ -250,6 +270,10 @@ class WorkflowTables(Protocol):
         """Return the unended runs of an agent: first the one that has the turn, then the others by due time."""
         ...
 
+    def fruitless_run(self, target: Target) -> RunRecord | None:
+        """Return the running run of an agent if it has been recovered since it last completed a step."""
+        ...
+
     def count_unended(self, target: Target) -> int: ...
 
     def last_due_unix_ms(self, target: Target) -> int:
@@ -261,14 +285,22 @@ class WorkflowTables(Protocol):
         ...
 
     def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        """Return the runs that can be claimed until a time, those that are ready longest first."""
+        """Return the runs that can be claimed, with timers up to a time; those that are ready longest first."""
         ...
 
-    def claimed(self, namespace: str, holder: str, claim: str) -> Sequence[RunRecord]:
+    def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
         """Return the running runs that a request has claimed."""
         ...
 
-    def unended_children(self, number: int) -> Sequence[RunRecord]: ...
+    def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        """Return the lowest numbers of a run's unended children that are above `after` and at most `upto`."""
+        ...
+
+    def first_pending_cancel(self) -> PendingCancel | None: ...
+
+    def save_pending_cancel(self, pending: PendingCancel) -> None: ...
+
+    def remove_pending_cancel(self, pending: PendingCancel) -> None: ...
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         """Return runs that ended before a time, the oldest first."""
