@@ -25,6 +25,7 @@ class Figures:
         memory_bytes: the most that this process took (RSS).
         planned, promised: edits of a shared context, and those of them that a majority was said to have.
         workers_killed: how often the process that holds a node's documents was killed by itself.
+        runs, runners_killed: runs of workflows that users started, and how often one of their workers got SIGKILL.
         erased: agents that were erased.
         wrong: what was wrong, in words; empty in a good run.
     """
@@ -47,6 +48,8 @@ class Figures:
     planned: int = 0
     promised: int = 0
     workers_killed: int = 0
+    runs: int = 0
+    runners_killed: int = 0
     erased: int = 0
     findings: Findings = field(default_factory=Findings)
     verdicts: Verdicts = field(default_factory=Verdicts)
@@ -86,6 +89,7 @@ def rows(figures: Figures) -> dict[str, str]:
         "terms": f"{figures.term:,}",
         "edits of a shared context": f"{figures.planned:,}, {figures.promised:,} of them acknowledged during faults",
         "workers killed": f"{figures.workers_killed:,}",
+        "runs of workflows": f"{figures.runs:,}, whose workers were killed {figures.runners_killed:,} times",
         **({"agents erased": f"{figures.erased:,}"} if figures.erased else {}),
         "**acknowledged writes lost**": f"**{found.lost:,}**",
         "writes found twice": f"{found.twice:,}",

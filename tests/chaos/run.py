@@ -29,8 +29,10 @@ from tests.chaos.planners import Planners
 from tests.chaos.progress import Progress
 from tests.chaos.report import Figures
 from tests.chaos.watcher import Watcher
+from tests.chaos.workflows import Workflows
 from tests.chaos.workload import PATIENT_S, Team
 from tests.cluster.harness.ledger import TEXTS_MAX, Findings, read_log
+from tests.seeds.workflows import users
 
 NAMESPACES: Final = ("red", "blue")
 PLANNERS: Final = 4
@@ -97,15 +99,19 @@ class Chaos:
             began_s = time.monotonic()
             progress = Progress(began_s)
             nemesis = Nemesis(self._cluster, progress)
-            async with asyncio.TaskGroup() as judging:
+            user = await self._client(stack, users.NAMESPACE, "user")
+            workflows = Workflows(self._cluster, user, self._folder / "workers", self._seed)
+            async with asyncio.TaskGroup() as judging, workflows.running():
                 sides = [await self._side(namespace, stack, progress, judging) for namespace in NAMESPACES]
                 planners = await self._planners(stack)
                 eraser = Eraser(await self._client(stack, "grey", "eraser")) if self._erases else None
-                await self._load(sides, planners, eraser, nemesis)
+                await self._load(sides, planners, workflows, eraser, nemesis)
                 figures.seconds = time.monotonic() - began_s
                 for side in sides:
                     side.generations.finish()
                 await self._until_judged(sides)
+                figures.wrong += (await workflows.reckon(QUIET_WITHIN_S))[:TEXTS_MAX]
+            figures.runs, figures.runners_killed = len(workflows.records.stories), workflows.killed
             figures.faults, figures.on_leader = dict(nemesis.done), nemesis.on_leader
             figures.longest_s, figures.longest_under = progress.longest_s, progress.longest_under
             figures.without_majority_s = progress.without_majority_s
@@ -137,13 +143,16 @@ class Chaos:
         clients = [await self._client(stack, "green", f"planner-{place}") for place in range(PLANNERS)]
         return Planners(self._cluster, clients, self._folder / "planners", self._seed)
 
-    async def _load(self, sides: Sequence[_Side], planners: Planners, eraser: Eraser | None, nemesis: Nemesis) -> None:
+    async def _load(
+        self, sides: Sequence[_Side], planners: Planners, workflows: Workflows, eraser: Eraser | None, nemesis: Nemesis
+    ) -> None:
         """Load while the nemesis is at work."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as load:
             for side in sides:
                 side.team.start(side.generations, stop, load)
             planners.start(stop, load)
+            workflows.start(stop, load)
             if eraser is not None:
                 load.create_task(eraser.run(stop))
             sampler = load.create_task(self._sample(sides))

@@ -27,5 +27,7 @@ async def test_no_promise_is_broken_by_faults(tmp_path: Path, seed: int, duratio
     assert figures.acknowledged > 0, said
     assert figures.promised > 0, said
     assert figures.workers_killed > 0, said
+    assert figures.runs > 0, said
+    assert figures.runners_killed > 0, said
     assert figures.verdicts.tallies.keys() >= {"linearizability", "witness", "sessions", "watch", "convergence"}
     assert json.loads(json.dumps(report.document(figures)))["is_clean"] is True

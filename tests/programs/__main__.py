@@ -7,17 +7,19 @@ import sys
 
 import click
 
-from tests.programs.histories import USUAL, run_seed, shrink
+from tests.programs.histories import USUAL, run_seed, run_workflow_seed, shrink
 from tests.seeds.__main__ import parse_seeds
 
 _COSTLY_EVERY = 50
+_WORKFLOWS_EVERY = 10
 
 
 @click.command()
 @click.argument("seeds", default="0..200")
 @click.option("--node", is_flag=True, help="Use a simulated node for all seeds, and not only for one in 50.")
 @click.option("--separately", is_flag=True, help="Give each kill its own history in all seeds, not only in one in 50.")
-def main(seeds: str, node: bool, separately: bool) -> None:
+@click.option("--workflows", is_flag=True, help="Make workflows of the programs of all seeds, not only of one in 10.")
+def main(seeds: str, node: bool, separately: bool, workflows: bool) -> None:
     """Check the generated programs of SEEDS, given as FROM..TO."""
     logging.disable(logging.CRITICAL)
     for seed in parse_seeds(seeds):
@@ -25,6 +27,9 @@ def main(seeds: str, node: bool, separately: bool) -> None:
         histories = (*USUAL, "separately") if separately or seed % _COSTLY_EVERY == 1 else USUAL
         if failure := run_seed(seed, histories, has_node=has_node):
             click.echo(f"seed {seed}: {shrink(seed, failure, has_node=has_node)}")
+            sys.exit(1)
+        if (workflows or seed % _WORKFLOWS_EVERY == 0) and (failure := run_workflow_seed(seed)):
+            click.echo(f"seed {seed}, as a workflow: {shrink(seed, failure, has_node=True)}")
             sys.exit(1)
     click.echo(f"the programs of the seeds {seeds} passed")
 

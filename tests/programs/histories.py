@@ -4,28 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from random import Random
 from unittest.mock import patch
 
-from tallystick import Client, StepStatus
+from tallystick import Client, RunCancelled, StepStatus
 from tallystick.testing import SimCluster
 from tests.programs.execution import FAILURES, Place, caught, execute, outcome_of
 from tests.programs.memory_cluster import MemoryCluster
-from tests.programs.process import Body, Process
-from tests.programs.program import Block, generate, smaller, text
+from tests.programs.process import CLEANUP, RUN_ID, Body, Process, WorkerProcess, workflow
+from tests.programs.program import Block, generate, generate_workflow, smaller, text
 from tests.programs.reference import Broken, check, check_so_far
-from tests.programs.world import TIMEOUT_S, World
+from tests.programs.world import LONG_S, TIMEOUT_S, World
 
 USUAL = ("late", "everywhere", "sometimes", "recovered")
 """The histories of every seed, which are methods of `_Histories`. `separately` takes many times as long."""
+OF_WORKFLOWS = ("workflow_late", "workflow_everywhere", "workflow_sometimes", "workflow_cancelled")
+"""The histories in which the program is a workflow. They need a simulated node."""
 
 AGENT = "a"
 _STARTS_MOST = 500
 _PROCESS_S = 60.0
 _KILLED_SHARE = 0.1
+_CANCELLED_WITHIN = 8
+"""A cancel comes at one of this many first points."""
 _LANDING_S = 0.01
 """Time in which the writes that a killed process has sent arrive."""
 
@@ -65,6 +69,11 @@ def run_seed(
         patch.object(cluster.timeline, "add_client", lambda *_: None),
     ):
         return cluster.run(lambda _: checking.run(cluster, histories))
+
+
+def run_workflow_seed(seed: int, histories: Sequence[str] = OF_WORKFLOWS) -> Failure | None:
+    """Check the workflow of a seed."""
+    return run_seed(seed, histories, generate_workflow(seed), has_node=True)
 
 
 def shrink(seed: int, failure: Failure, *, has_node: bool = False) -> Failure:
@@ -160,8 +169,70 @@ class _Histories:
                 if effects[0].kind.startswith("once") and sum(not each.has_failed for each in effects) > 1:
                     raise Broken(f"repeat: {site} happened twice")
 
-    async def _start(self, body: Body, dies_at: Callable[[str], bool]) -> tuple[Process, BaseException | None]:
-        process = Process(self._cluster, self._namespace, self._world, dies_at)
+    async def workflow_late(self) -> None:
+        """As `late`. Before that kill, only long waits interrupt the workflow."""
+        is_first = _only_at(0)
+        await self._worked("late", lambda point: point.startswith("EndRun") and is_first(point))
+
+    async def workflow_everywhere(self) -> None:
+        """As `everywhere`."""
+        points = set[str]()
+        await self._worked("everywhere", lambda point: point not in points and not points.add(point))
+
+    async def workflow_sometimes(self) -> None:
+        """As `sometimes`."""
+        rng = Random(f"kills {self._seed}")
+        await self._worked("sometimes", lambda _: rng.random() < _KILLED_SHARE)
+
+    async def workflow_cancelled(self) -> None:
+        """Cancel near a random point. From then on, kill at each point, so that the cleanup is executed many times."""
+        rng, points = Random(f"cancel {self._seed}"), set[str]()
+        is_due, cancel = _only_at(rng.randrange(_CANCELLED_WITHIN)), asyncio.Event()
+
+        def dies_at(point: str) -> bool:
+            if is_due(point):
+                cancel.set()
+            has_cleaned = CLEANUP in self._world.effects or point.startswith("EndRun")
+            is_wanted = cancel.is_set() and (has_cleaned or rng.random() < _KILLED_SHARE)
+            return is_wanted and point not in points and not points.add(point)
+
+        async def cancel_run(client: Client) -> None:
+            await cancel.wait()
+            await asyncio.sleep(rng.choice((0.0, 0.0, 0.001, 0.003, 0.1, LONG_S - 0.1)))
+            self._world.lines.append("CANCEL")
+            await client.agent(AGENT).get_run(RUN_ID).cancel()
+
+        await self._worked("cancelled", dies_at, cancel_run)
+
+    async def _worked(
+        self, name: str, dies_at: Callable[[str], bool], *beside: Callable[[Client], Awaitable[None]]
+    ) -> None:
+        """Start one worker after the other until the run has ended, and check the history."""
+        async with self._history(name, LONG_S, *beside) as client:
+            await client.agent(AGENT).start(workflow, id=RUN_ID)
+            for _ in range(_STARTS_MOST):
+                process, error = await self._start(
+                    lambda calls: caught(execute(self._program, calls, Place())), dies_at, WorkerProcess
+                )
+                check_so_far(self._world)
+                cleanups = {effect.argument for effect in self._world.effects.get(CLEANUP, ())}
+                if len(cleanups) > 1:
+                    raise Broken(f"cancel: executions got it after different calls: {sorted(cleanups)}")
+                if process.is_dead:
+                    continue
+                if error is None and cleanups:
+                    raise Broken("cancel: one execution has cleaned up, and a later one has ended the run as done")
+                if error is None:
+                    await check(self._program, self._world, await _states(client, self._world))
+                elif not (beside and isinstance(error, RunCancelled)):
+                    raise Broken(f"error: the run raised {error!r}")
+                return
+            raise Broken("progress: the run never ends")
+
+    async def _start(
+        self, body: Body, dies_at: Callable[[str], bool], kind: type[Process] = Process
+    ) -> tuple[Process, BaseException | None]:
+        process = kind(self._cluster, self._namespace, self._world, dies_at)
         try:
             async with asyncio.timeout(_PROCESS_S):
                 return process, await process.run(AGENT, body)
@@ -170,17 +241,22 @@ class _Histories:
             raise Broken("progress: the run hangs") from None
 
     @asynccontextmanager
-    async def _history(self, name: str) -> AsyncIterator[Client]:
-        self._namespace, self._world = f"history-{next(self._numbers)}", World(f"{self._seed} {name}")
+    async def _history(
+        self, name: str, late_s: float = 1.5 * TIMEOUT_S, *beside: Callable[[Client], Awaitable[None]]
+    ) -> AsyncIterator[Client]:
+        self._namespace, self._world = f"history-{next(self._numbers)}", World(f"{self._seed} {name}", late_s)
         async with self._cluster.connect(self._namespace) as client:
-            person = asyncio.create_task(_answer_all(client, self._world))
+            others = (_answer_all(client, self._world), self._world.send_all(client.agent(AGENT)))
+            tasks = [asyncio.create_task(each) for each in (*others, *(act(client) for act in beside))]
             try:
                 yield client
             finally:
-                person.cancel()
-                await asyncio.wait([person])
-                if not person.cancelled():
-                    person.result()
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+                for task in tasks:
+                    if not task.cancelled():
+                        task.result()
 
 
 def _only_at(number: int) -> Callable[[str], bool]:

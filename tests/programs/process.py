@@ -18,12 +18,17 @@ from tallystick import Agent, Unavailable
 from tallystick._model.step_names import is_bookkeeping
 from tallystick.testing import SimCluster
 from tallystick_node.sim.loop import State
-from tests.programs.execution import FAILURES, Calls, ServiceError, outcome_of
-from tests.programs.world import TIMEOUT_S, World
+from tests.programs.execution import FAILURES, Calls, ServiceError, caught, outcome_of
+from tests.programs.world import SLEEPS_S, TIMEOUT_S, World
 
 Body = Callable[[Calls], Awaitable[str]]
 
+RUN_ID = "generated"
+CLEANUP = "cleanup"
+"""The site of the step that a cancelled workflow calls."""
+
 _ANSWER = {"type": "string"}
+_TTL_S = 1.0
 
 
 class Process:
@@ -63,11 +68,14 @@ class Process:
         error = None
         try:
             async with self.client:
-                await self.client.agent(agent).run(_function, "")
+                await self._execute(agent)
         except Exception as raised:  # noqa: BLE001 - the checks judge it
             error = raised
         if not self.is_dead:
             self._ended.set_result(error)
+
+    async def _execute(self, agent: str) -> None:
+        await self.client.agent(agent).run(_function, "")
 
     def _watch_writes(self, calls: Any) -> None:
         write = calls.write
@@ -76,7 +84,11 @@ class Process:
             kind = type(request).__name__.removesuffix("Request")
             if self.is_dead:  # the simulation is ending
                 raise Unavailable("the process is dead")
-            if "Lease" not in kind or (kind == "ReleaseLease" and self.has_returned):
+            if kind in ("SuspendRun", "TakeMessage"):  # each wait has points of its own
+                await self.point(f"{kind} {request.agent.agent} {len(self.world.seen)}")
+            elif kind == "AddOutput":
+                await self.point(f"{kind} {len(self.world.seen)}")
+            elif kind != "ClaimRuns" and ("Lease" not in kind or (kind == "ReleaseLease" and self.has_returned)):
                 name = getattr(request, "name", "")
                 if is_bookkeeping(name):  # each process gives its notes new numbers
                     name = name.rpartition(":")[0]
@@ -92,6 +104,14 @@ class Process:
             self.is_dead, self._process.state = True, State.GONE
             self._ended.set_result(None)
             await self._cluster.loop.create_future()
+
+
+class WorkerProcess(Process):
+    """Has a worker until the agent's run `RUN_ID` has ended."""
+
+    async def _execute(self, agent: str) -> None:
+        async with self.client.worker(workflow, ttl_s=_TTL_S):
+            await self.client.agent(agent).get_run(RUN_ID).result()
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +131,19 @@ _CALL: ContextVar[_Call] = ContextVar("call")
 async def _function(agent: Agent, _argument: str) -> str:
     call = _CALL.get()
     return await call.body(_AgentCalls(call.process, agent))
+
+
+@tallystick.workflow(name="generated", max_recoveries=1000)
+async def workflow(agent: Agent) -> str:
+    """If it is cancelled, it cleans up with a step that gets all the outcomes that this execution has learned."""
+    call = _CALL.get()
+    calls = _AgentCalls(call.process, agent)
+    try:
+        return await call.body(calls)
+    except asyncio.CancelledError:
+        if not calls.is_dead:
+            await caught(calls.call("keyed", CLEANUP, " ".join(sorted(calls.learned))))
+        raise
 
 
 async def _request(kind: str, argument: str, key: str = "") -> str:
@@ -188,6 +221,8 @@ class _AgentCalls:
         self._process = process
         self._world = process.world
         self._agent = agent
+        self.learned: list[str] = []
+        """The sites whose outcomes it has got, without those inside steps."""
 
     @property
     def is_dead(self) -> bool:
@@ -198,18 +233,30 @@ class _AgentCalls:
             calling = _STEPS[kind](argument)
         elif kind in _ONCE:
             calling = _once_step(kind, site.count("."))(site, argument)
+        elif kind in SLEEPS_S:
+            calling = self._sleep(site, SLEEPS_S[kind])
+        elif kind.startswith("receive"):
+            self._world.expect_message(site)
+            calling = self._agent.receive(timeout_s=TIMEOUT_S if kind == "receive_with_timeout" else None)
         else:
             timeout_s = TIMEOUT_S if kind == "ask_with_timeout" else None
             calling = self._agent.ask(argument, response_schema=_ANSWER, timeout_s=timeout_s)
         return await self._recorded(_Call(self._process, self._agent.name, site), argument, calling)
 
+    async def _sleep(self, site: str, seconds: float) -> str | None:
+        now_s = asyncio.get_running_loop().time
+        due_s = self._world.due_s.setdefault(site, now_s() + seconds)
+        await self._agent.sleep(seconds)
+        return "early" if now_s() < due_s - 0.002 else None
+
     async def enter(self, kind: str, site: str, argument: str, body: Body) -> str:
+        inner = _AgentCalls(self._process, self._agent)
         if kind == "nested":
             calling = _nested(argument)
         else:
             child = f"{self._agent.name}-child{argument.partition('/')[0]}"
             calling = self._process.client.agent(child).run(_function, argument)
-        return await self._recorded(_Call(self._process, self._agent.name, site, body, self), argument, calling)
+        return await self._recorded(_Call(self._process, self._agent.name, site, body, inner), argument, calling)
 
     async def _recorded(self, call: _Call, argument: str, calling: Awaitable[Any]) -> Any:
         self._world.calls[call.site].add(argument)
@@ -218,8 +265,10 @@ class _AgentCalls:
             result = await _function_at(call.site.partition(".")[0])(calling)
         except FAILURES as error:
             self._world.see(call.site, outcome_of(error))
+            self.learned.append(call.site)
             raise
         self._world.see(call.site, result or "")
+        self.learned.append(call.site)
         return result
 
     async def is_done(self, kind: str, site: str) -> bool:

@@ -8,7 +8,10 @@ from dataclasses import dataclass, replace
 from random import Random
 
 STEPS = ("plain", "retried", "keyed", "once", "once_unkeyed", "state")
-CALLS = (*STEPS, "ask", "ask_with_timeout")
+WAITS = ("sleep", "long_sleep", "receive", "receive_with_timeout")
+"""Only workflows make these calls."""
+_CALLS_OF_RUNS = (*STEPS, "ask", "ask_with_timeout")
+CALLS = (*_CALLS_OF_RUNS, *WAITS)
 
 ROUNDS = 2
 """The rounds of each loop. At most two loops are nested."""
@@ -27,6 +30,7 @@ _KINDS = {
     "nested": 1,
 }
 _CALL_WEIGHTS = (6, 1, 1, 1, 1, 2, 1, 2)
+_WAITS_SHARE = 0.5
 _DEPTH = 3
 _CALLS_MOST = 5
 
@@ -54,6 +58,21 @@ def generate(seed: int) -> Block:
     return _Generator(Random(f"program {seed}")).block(0, most=3)
 
 
+def generate_workflow(seed: int) -> Block:
+    """Return the program of a seed, with waits in the place of some calls that are in no step or child."""
+    rng = Random(f"waits {seed}")
+
+    def with_waits(each: Statement) -> Statement:
+        if each.kind in CALLS:
+            may_change = not each.kind.startswith("once")
+            return replace(each, kind=rng.choice(WAITS)) if may_change and rng.random() < _WAITS_SHARE else each
+        if each.kind in ("child", "equal_child", "nested"):
+            return each
+        return replace(each, blocks=tuple(tuple(map(with_waits, inner)) for inner in each.blocks))
+
+    return tuple(map(with_waits, generate(seed)))
+
+
 class _Generator:
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -68,7 +87,7 @@ class _Generator:
 
     def _call(self, kind: str = "") -> Statement:
         self._calls += self._rounds
-        kind = kind or self._rng.choices(CALLS, _CALL_WEIGHTS)[0]
+        kind = kind or self._rng.choices(_CALLS_OF_RUNS, _CALL_WEIGHTS)[0]
         return Statement(next(self._numbers), kind, takes_last=self._rng.random() < 0.4)
 
     def _competitor(self) -> Statement:

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 
 from tests.programs.execution import FAILURES, Calls, Place, ServiceError, caught, execute, outcome_of
-from tests.programs.program import Block
+from tests.programs.program import WAITS, Block
 from tests.programs.world import Effect, World
 
 
@@ -26,6 +26,9 @@ def check_so_far(world: World) -> None:
             raise Broken(f"outcome: {site} had several: {sorted(outcomes)}")
     for site, effects in world.effects.items():
         _check_repeats(site, effects, world)
+    taken = [outcome for site, (outcome,) in world.seen.items() if site in world.receivers and outcome]
+    if taken != world.sent[: len(taken)]:
+        raise Broken(f"messages: the program took {taken}")
 
 
 async def check(program: Block, world: World, states: Mapping[str, list[str]]) -> None:
@@ -93,6 +96,11 @@ class _Reference:
     async def _call(self, kind: str, site: str, argument: str) -> str:
         if kind.startswith("ask"):
             return self._answer(site, argument)
+        if kind in WAITS:
+            seen = self._seen(site)
+            if kind == "receive" and not seen:
+                raise Broken(f"outcome: {site} has no timeout, and got no message")
+            return seen if kind.startswith("receive") else ""
         if site not in self._world.effects:
             raise Broken(f"outcome: {site} never ran, but one execution would have run it")
         effect = self._world.effects[site][-1]

@@ -8,10 +8,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 
-from tallystick import Client, NotFound, Question
+from tallystick import Agent, Client, NotFound, Question
 
 TIMEOUT_S = 0.2
 """The time limit of questions that have one."""
+
+LONG_S = 2.5
+"""A workflow that waits for so long gives up its worker."""
+SLEEPS_S = {"sleep": 0.05, "long_sleep": LONG_S}
 
 _FAILING_SHARE = 0.3
 _SAME_SHARE = 0.8
@@ -47,11 +51,15 @@ class World:
         outcomes: of all requests, in their order.
         answers: the question of each answer.
         denials: by site, how often the person said that a step did not happen.
+        due_s: by site, the earliest time at which its sleep may end.
+        sent: the messages to the program, in their order.
+        receivers: the sites that have called `receive`.
         lines: all of this in its order, for people.
     """
 
-    def __init__(self, seed: str) -> None:
+    def __init__(self, seed: str, late_s: float = 1.5 * TIMEOUT_S) -> None:
         self._seed = seed
+        self._late_s = late_s
         self.works = False
         self.effects: defaultdict[str, list[Effect]] = defaultdict(list)
         self.calls: defaultdict[str, set[str]] = defaultdict(set)
@@ -59,6 +67,10 @@ class World:
         self.outcomes: list[str] = []
         self.answers: dict[str, str] = {}
         self.denials = Counter[str]()
+        self.due_s: dict[str, float] = {}
+        self.sent: list[str] = []
+        self.receivers: set[str] = set()
+        self._unsent = asyncio.Queue[str]()
         self.lines: list[str] = []
         self._asked = Counter[str]()
 
@@ -81,6 +93,21 @@ class World:
         self.seen[site].add(outcome)
         self.lines.append(f"  {site} -> {outcome}")
 
+    def expect_message(self, site: str) -> None:
+        """Have one message sent for each site that receives."""
+        if site not in self.receivers:
+            self.receivers.add(site)
+            self._unsent.put_nowait(site)
+
+    async def send_all(self, agent: Agent) -> None:
+        """Send the messages until cancelled, some of them late."""
+        while True:
+            is_late = Random(f"{self._seed} {await self._unsent.get()}").random() < 0.5
+            await asyncio.sleep(self._late_s if is_late else 0.01)
+            self.sent.append(f"message-{len(self.sent)}")
+            await agent.send(self.sent[-1])
+            self.lines.append(f"  sent {self.sent[-1]}")
+
     async def answer(self, client: Client, question: Question) -> None:
         """Answer a question, perhaps only after its time limit. The person knows whether a step has happened."""
         asked = str(question.value)
@@ -94,7 +121,7 @@ class World:
             value = f"answer-{len(self.answers)}"
             self.answers[value] = asked
             is_late = Random(f"{self._seed} {asked} {self._asked[asked]}").random() < 0.5 and not self.works
-            await asyncio.sleep(1.5 * TIMEOUT_S if is_late else 0.01)
+            await asyncio.sleep(self._late_s if is_late else 0.01)
         with suppress(NotFound):  # its run has ended
             await client.answer(question.id, value, agent=question.agent)
             self.lines.append(f"  person: {asked[:40]!r} {value}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 import click
@@ -29,6 +30,7 @@ from tests.seeds.seed import SECONDS, Plan
 @click.option("--members", is_flag=True, help="Members are added, removed and replaced meanwhile.")
 @click.option("--access", is_flag=True, help="The access rules change in each seed, not in each fifth alone.")
 @click.option("--erasures", is_flag=True, help="Agents are erased in each seed, not in each seventh alone.")
+@click.option("--workflows", is_flag=True, help="Workers execute workflows in each seed, not in each tenth alone.")
 @click.option("--shrink-seconds", default=SHRINK_S, show_default=True, help="Time limit for shrinking each failure.")
 @click.option("--basic", is_flag=True, help="Clients use only agents, and documents with --contexts: much quicker.")
 @click.option("--no-shrink", is_flag=True, help="Show failures as they are.")
@@ -44,6 +46,7 @@ def main(
     members: bool,
     access: bool,
     erasures: bool,
+    workflows: bool,
     basic: bool,
     shrink_seconds: float,
     no_shrink: bool,
@@ -51,11 +54,8 @@ def main(
     """Run seeds of the simulation and check all guarantees; exit with 1 if one is violated."""
     counts = [int(count) for count in nodes.split(",")]
     chosen = tuple(kinds.split(",")) if kinds else None
-    plans = [
-        Plan(seed, count, seconds, chosen, contexts, members=members, basic=basic, access=access, erasures=erasures)
-        for seed in parse_seeds(seeds)
-        for count in counts
-    ]
+    plan = partial(Plan, members=members, basic=basic, access=access, erasures=erasures, workflows=workflows)
+    plans = [plan(seed, count, seconds, chosen, contexts) for seed in parse_seeds(seeds) for count in counts]
     steps = load_script(script) if script is not None else None
     failures = run_all(plans, steps, jobs)
     for plan, failure in failures[:MAX_SHOWN]:

@@ -45,6 +45,7 @@ from tests.seeds.features import (
     teams,
 )
 from tests.seeds.resolve_undecided import resolve_undecided
+from tests.seeds.workflows.workers import WorkflowLoad
 from tests.seeds.workload import (
     APPENDED_WITH,
     KEYS,
@@ -80,12 +81,14 @@ async def heal_and_check(
     records: Records,
     come_back: Callable[[], Awaitable[None]],
     send_outbox: Callable[[Client], Awaitable[None]],
+    workflows: WorkflowLoad | None = None,
 ) -> None:
     """Heal the cluster, wait until it is idle, and check everything that happened.
 
     Args:
         come_back: reconnects offline clients, which then send their edits.
         send_outbox: sends the entries of an outbox.
+        workflows: its runs end first, since the other checks need an idle cluster.
     """
     cluster.heal()
     for name in cluster.node_ids:
@@ -107,6 +110,9 @@ async def heal_and_check(
         living = [name for name in living if name in {member.node_id for member in members}]
         await _operate(cluster, members)
         await _replace_lost(cluster, client, living)
+        for complaint in await workflows.finish() if workflows is not None else ():
+            kind, _, text = complaint.partition(": ")
+            _fail(f"workflow {kind}", text)
         await _read_all(cluster, records, client)
         await send_outbox(client)
         documents = await contexts.found(client)

@@ -119,7 +119,7 @@ def fails_alike(plan: Plan, failure: SeedFailed) -> Callable[[Sequence[Step]], b
 def replay_command(plan: Plan) -> str:
     """Return the command that runs a seed again."""
     asked = {" --contexts": plan.contexts, " --members": plan.members, " --basic": plan.basic, " --access": plan.access}
-    asked[" --erasures"] = plan.erasures
+    asked |= {" --erasures": plan.erasures, " --workflows": plan.workflows}
     flags = "".join(flag for flag, is_on in asked.items() if is_on)
     kinds = f" --kinds {','.join(plan.kinds)}" if plan.kinds else ""
     return f"python -m tests.seeds {plan.seed} --nodes {plan.nodes} --seconds {plan.seconds:g}{kinds}{flags}"

@@ -15,6 +15,7 @@ from tests.seeds.features.retention import EVERY_S
 from tests.seeds.nemesis import Nemesis
 from tests.seeds.restored_backups import Saved, Saver, check_restored
 from tests.seeds.script import ScriptRunner, Step
+from tests.seeds.workflows.workers import WorkflowLoad
 from tests.seeds.workload import Records, Workload
 
 SECONDS: float = 20.0
@@ -35,6 +36,9 @@ RESTORED_EVERY = 4
 ERASURES_EVERY = 7
 """In one seed of this many, the last, agents are erased."""
 
+WORKFLOWS_EVERY = 10
+"""In one seed of this many, the last, workers execute workflows."""
+
 
 @dataclass(frozen=True, slots=True)
 class SeedPassed:
@@ -47,6 +51,7 @@ class SeedPassed:
     established_leaders: int
     member_changes: int
     erased: int
+    runs: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,7 @@ class Plan:
         basic: use only agents, and documents if `contexts` is set. That takes a quarter of the time.
         access: change the access rules meanwhile, regardless of the seed.
         erasures: erase agents meanwhile, regardless of the seed.
+        workflows: execute workflows meanwhile, regardless of the seed.
         make_cluster: called with `nodes`, `seed=` and settings; tests pass broken clusters here.
     """
 
@@ -85,6 +91,7 @@ class Plan:
     basic: bool = False
     access: bool = False
     erasures: bool = False
+    workflows: bool = False
 
     @property
     def has_contexts(self) -> bool:
@@ -110,6 +117,12 @@ class Plan:
     def has_erasures(self) -> bool:
         """Whether agents are erased; not by default if `kinds` is given."""
         return self.erasures or (not self.basic and self.kinds is None and self.seed % ERASURES_EVERY == 6)
+
+    @property
+    def has_workflows(self) -> bool:
+        """Whether workers execute workflows; not by default if `kinds` is given."""
+        is_its_turn = self.seed % WORKFLOWS_EVERY == WORKFLOWS_EVERY - 1
+        return self.workflows or (not self.basic and self.kinds is None and is_its_turn)
 
     def script(self) -> list[Step]:
         """Return the faults of the seed."""
@@ -153,6 +166,7 @@ def run_seed(plan: Plan, script: Sequence[Step] | None = None) -> SeedPassed | S
             life.consensus.established_count,
             len(life.consensus.decided_members) - 1,
             len(records.erasures.erased),
+            life.runs,
         )
     return passed if life.saved is None else _restored(plan, life.saved, records, passed)
 
@@ -167,6 +181,9 @@ def _restored(plan: Plan, saved: Saved, records: Records, passed: SeedPassed) ->
 
 
 def _failed(cluster: SimCluster, kind: str, error: BaseException) -> SeedFailed:
+    while isinstance(error, BaseExceptionGroup):  # its own text names no cause
+        error = error.exceptions[0]
+        kind = type(error).__name__
     text = str(error).replace(str(cluster.folder), "")  # the name of the temporary folder changes with each run
     return SeedFailed(kind, text, cluster.trace_hash, tuple(cluster.trace.tail()))
 
@@ -176,6 +193,7 @@ class _Life:
     records: Records
     saved: Saved | None
     consensus: ConsensusWatch
+    runs: int
 
 
 async def _life(cluster: SimCluster, plan: Plan, script: Sequence[Step]) -> _Life:
@@ -190,10 +208,11 @@ async def _life(cluster: SimCluster, plan: Plan, script: Sequence[Step]) -> _Lif
     beside = [watching, striking, asyncio.create_task(consensus.run())]
     if plan.has_restore:
         beside.append(asyncio.create_task(saver.run()))
+    workflows = WorkflowLoad(cluster, cluster.now_s + plan.seconds) if plan.has_workflows else None
     try:
-        await workload.run()
+        await (workload.run() if workflows is None else asyncio.gather(workload.run(), workflows.run()))
         await striking
-        await heal_and_check(cluster, workload.records, workload.reconnect, workload.send_outbox)
+        await heal_and_check(cluster, workload.records, workload.reconnect, workload.send_outbox, workflows)
     except Exception as error:
         if consensus.wrong is not None:
             raise PromiseBroken(*consensus.wrong) from error  # the cause of what was found later
@@ -202,6 +221,8 @@ async def _life(cluster: SimCluster, plan: Plan, script: Sequence[Step]) -> _Lif
         for task in beside:
             task.cancel()
         await asyncio.wait(beside)
+        if workflows is not None:
+            await workflows.close()
     if consensus.wrong is not None:
         raise PromiseBroken(*consensus.wrong)
     if saver.wrong:
@@ -212,4 +233,4 @@ async def _life(cluster: SimCluster, plan: Plan, script: Sequence[Step]) -> _Lif
         watching.result()  # raises if the watch failed
     for operation in workload.records.history:
         cluster.trace.add(str(operation))
-    return _Life(workload.records, saver.saved, consensus)
+    return _Life(workload.records, saver.saved, consensus, len(workflows.records.stories) if workflows else 0)

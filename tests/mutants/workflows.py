@@ -1,0 +1,73 @@
+"""The protections of workflows. Each check of `tests/seeds/workflows/` notices that one of them is missing."""
+
+from __future__ import annotations
+
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.execution import Execution
+from tallystick.workflows.output import Output
+from tallystick_node.core import leases
+from tallystick_node.core.workflows import runs
+from tallystick_node.core.workflows.records import RunStatus, WaitKind
+from tallystick_node.storage.state import workflows as stored
+from tests.mutants.guard import Guard, replaced, run_plan
+from tests.seeds.seed import Plan
+
+_run = run_plan(lambda seed: Plan(seed, nodes=1, seconds=8.0, kinds=(), basic=True, workflows=True))
+_Rows = stored.SqlWorkflowTables
+_save_run, _save_message, _add, _wake = _Rows.save_run, _Rows.save_message, Output.add, runs.wake
+
+
+def _cancel_ended_runs_too():
+    cancel = runs._cancel
+
+    def careless(tables, chosen, *args, **options):
+        for run in chosen:
+            if run.status is RunStatus.DONE:
+                tables.workflows.save_run(run._replace(status=RunStatus.QUEUED))
+        return cancel(tables, chosen, *args, **options)
+
+    return replaced(runs, "_cancel", careless)
+
+
+def _wake_not_for_messages(tables, namespace, wait, now):
+    if wait.kind is not WaitKind.MESSAGE:
+        _wake(tables, namespace, wait, now)
+
+
+def _save_without_timer(rows, run):
+    _save_run(rows, run._replace(ready_unix_ms=0) if run.status is RunStatus.WAITING else run)
+
+
+def _save_without_delay(rows, run):
+    _save_run(rows, run._replace(ready_unix_ms=min(1, run.ready_unix_ms)) if run.is_delayed else run)
+
+
+def _add_no_reset(output, event):
+    if event.kind != workflow_pb2.OUTPUT_KIND_RESET:
+        _add(output, event)
+
+
+def _forget_key(rows, message):
+    _save_message(rows, message._replace(key=f"{message.number}"))
+
+
+async def _at_once(*_):
+    pass
+
+
+GUARDS = (
+    Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
+    Guard(
+        "workflow-fence",
+        replaced(leases, "check_epoch", lambda *_, **__: None),
+        _run,
+        ("workflow writers",),
+        seeds=(2,),
+    ),
+    Guard("workflow-message-keys", replaced(_Rows, "save_message", _forget_key), _run, ("workflow messages",)),
+    Guard("workflow-wake-up", replaced(runs, "wake", _wake_not_for_messages), _run, ("workflow progress",)),
+    Guard("workflow-lost-timer", replaced(_Rows, "save_run", _save_without_timer), _run, ("workflow progress",)),
+    Guard("workflow-early-start", replaced(_Rows, "save_run", _save_without_delay), _run, ("workflow timers",)),
+    Guard("workflow-early-sleep", replaced(Execution, "_sleep_until", _at_once), _run, ("workflow timers",)),
+    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(3,)),
+)

@@ -1,0 +1,39 @@
+"""Workflows keep their guarantees under faults, and the checks notice each protection that is removed."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.mutants.workflows import GUARDS
+from tests.programs.histories import run_workflow_seed
+from tests.seeds.seed import Plan, SeedPassed, run_seed
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
+def test_a_seed_keeps_the_guarantees(seed):
+    outcome = run_seed(Plan(seed, seconds=12.0, basic=True, workflows=True))
+    assert isinstance(outcome, SeedPassed), outcome
+    assert outcome.runs > 10
+
+
+def test_a_seed_with_workflows_replays():
+    plan = Plan(1, nodes=1, seconds=4.0, kinds=(), basic=True, workflows=True)
+    first = run_seed(plan)
+    assert isinstance(first, SeedPassed), first
+    assert run_seed(plan) == first
+
+
+@pytest.mark.parametrize("seed", [2, 3, 4, 7, 9])
+def test_a_generated_workflow_takes_one_way(seed):
+    failure = run_workflow_seed(seed)
+    assert failure is None, str(failure)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: guard.name)
+def test_a_seed_fails_without_each_protection(guard):
+    """A known seed may pass once times have changed, and then another one will do."""
+    with guard.removed():
+        assert any(guard.is_found(guard.run(seed)) for seed in (*guard.seeds, *range(100)))
