@@ -55,7 +55,7 @@ class RunRecord(NamedTuple):
         has_turn: it was claimed and has not ended, so the agent's other runs wait.
         due_unix_ms: its place in the agent's queue. If it has the turn, the time at which it continues, or `NEVER`.
         ready_unix_ms: from then on a worker can claim it. It is 0 while another run or a lease is in the way.
-        is_delayed: it was started for a later time.
+        has_timer: it was started for a later time, or it waits. Other runs are due whatever the clocks say.
         timeout_ms, deadline_unix_ms: its time limit, and the end of that, counted from its first claim; 0 if none.
         holder, claim, epoch: the worker that claimed it last, the key of that request, and the epoch of its lease.
         claims: how often it was claimed.
@@ -67,6 +67,7 @@ class RunRecord(NamedTuple):
         outputs, output_bytes: the number of its last output event, and the size of them all.
         batch: the number of the last batch of output in this epoch.
         usage: a JSON object with the sums of its usage and that of its children.
+        continued_by: the id in the last start that has continued it, which identifies a retry of that start.
     """
 
     number: int
@@ -81,7 +82,7 @@ class RunRecord(NamedTuple):
     due_unix_ms: int
     parent: int = 0
     schedule: str = ""
-    is_delayed: bool = False
+    has_timer: bool = False
     timeout_ms: int = 0
     status: RunStatus = RunStatus.QUEUED
     cancel: Cancel = Cancel.NONE
@@ -105,6 +106,7 @@ class RunRecord(NamedTuple):
     output_bytes: int = 0
     batch: int = 0
     usage: bytes = b"{}"
+    continued_by: str = ""
 
     @property
     def target(self) -> Target:
@@ -186,6 +188,16 @@ class Schedule(NamedTuple):
     last_run: int = 0
 
 
+class PendingCancel(NamedTuple):
+    """A cancel that has yet to reach the children of a run whose numbers are above `after` and at most `upto`."""
+
+    parent: int
+    why: Cancel
+    is_forced: bool
+    after: int
+    upto: int
+
+
 class WorkflowEvent(NamedTuple):
     """A command has changed rows of workflows, and `hash` covers the changes. Only the newest such event is stored."""
 
@@ -206,6 +218,11 @@ class Work(NamedTuple):
     prefix: str
     agent: str
 
+    def covers(self, run: RunRecord) -> bool:
+        """Return whether the run belongs to one of these agents, for which the worker's rights were checked."""
+        is_own = run.agent == self.agent if self.agent else run.agent.startswith(self.prefix)
+        return is_own and run.namespace == self.namespace
+
 
 class WorkflowTables(Protocol):
     """The tables of workflows. Before `create`, they are empty."""
@@ -225,6 +242,11 @@ class WorkflowTables(Protocol):
         ...
 
     def set_paused(self, *, is_paused: bool) -> None: ...
+
+    @property
+    def last_number(self) -> int:
+        """The highest number that a run, message or schedule has had."""
+        ...
 
     def next_number(self) -> int:
         """Return a number that no run, message or schedule has had."""
@@ -248,6 +270,10 @@ class WorkflowTables(Protocol):
         """Return the unended runs of an agent: first the one that has the turn, then the others by due time."""
         ...
 
+    def fruitless_run(self, target: Target) -> RunRecord | None:
+        """Return the running run of an agent if it has been recovered since it last completed a step."""
+        ...
+
     def count_unended(self, target: Target) -> int: ...
 
     def last_due_unix_ms(self, target: Target) -> int:
@@ -259,14 +285,22 @@ class WorkflowTables(Protocol):
         ...
 
     def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        """Return the runs that can be claimed until a time, those that are ready longest first."""
+        """Return the runs that can be claimed, with timers up to a time; those that are ready longest first."""
         ...
 
-    def claimed(self, holder: str, claim: str) -> Sequence[RunRecord]:
+    def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
         """Return the running runs that a request has claimed."""
         ...
 
-    def unended_children(self, number: int) -> Sequence[RunRecord]: ...
+    def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        """Return the lowest numbers of a run's unended children that are above `after` and at most `upto`."""
+        ...
+
+    def first_pending_cancel(self) -> PendingCancel | None: ...
+
+    def save_pending_cancel(self, pending: PendingCancel) -> None: ...
+
+    def remove_pending_cancel(self, pending: PendingCancel) -> None: ...
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         """Return runs that ended before a time, the oldest first."""
@@ -280,6 +314,10 @@ class WorkflowTables(Protocol):
 
     def remove_agent(self, target: Target) -> Sequence[int]:
         """Remove all rows of an agent, and return the numbers of its unended runs."""
+        ...
+
+    def add_release(self, target: Target, time_unix_ms: int) -> None:
+        """Record that a row of an agent has stopped referring to payloads, so that an erasure still finds these."""
         ...
 
     def text(self, number: int, which: Text) -> bytes:
@@ -352,10 +390,10 @@ def check_label(field: str, label: str) -> None:
         )
 
 
-def check_value(field: str, text: bytes) -> None:
+def check_value(field: str, text: bytes, depth_limit: int = limits.JSON_DEPTH) -> None:
     """Raise `Invalid` unless this is JSON text within the limits for arguments, results, messages and output."""
     checks.check_bytes(field, text, limits.RUN_VALUE_BYTES)
-    parse_json(text, field)
+    parse_json(text, field, depth_limit=depth_limit)
     checks.check_count("payloads", len(find_payload_ids(text)), limits.MUTATION_PAYLOADS)
 
 

@@ -18,6 +18,7 @@ from tallystick_node.core.workflows.records import (
     Message,
     OutputEvent,
     OutputKind,
+    PendingCancel,
     RunRecord,
     RunStatus,
     Schedule,
@@ -29,7 +30,7 @@ from tallystick_node.core.workflows.records import (
 from tallystick_node.storage.checksums import check_sum, row_sum
 from tallystick_node.storage.errors import DatabaseDamagedError
 from tallystick_node.storage.pages import AFTER_ANY_NAME
-from tallystick_node.storage.sqlite import MAX_INTEGER, SqliteConnection, Value
+from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection, Value
 
 WORKFLOWS_FORMAT: Final = 5
 
@@ -42,21 +43,23 @@ WORKFLOW_TABLES: Final = (
         number INTEGER PRIMARY KEY,
         namespace TEXT NOT NULL, agent TEXT NOT NULL, id TEXT NOT NULL, workflow TEXT NOT NULL, token TEXT NOT NULL,
         fingerprint BLOB NOT NULL, actor TEXT NOT NULL, created_unix_ms INTEGER NOT NULL, due_unix_ms INTEGER NOT NULL,
-        parent INTEGER NOT NULL, schedule TEXT NOT NULL, is_delayed INTEGER NOT NULL, timeout_ms INTEGER NOT NULL,
+        parent INTEGER NOT NULL, schedule TEXT NOT NULL, has_timer INTEGER NOT NULL, timeout_ms INTEGER NOT NULL,
         status INTEGER NOT NULL, cancel INTEGER NOT NULL, has_turn INTEGER NOT NULL, ready_unix_ms INTEGER NOT NULL,
         started_unix_ms INTEGER NOT NULL, deadline_unix_ms INTEGER NOT NULL, ended_unix_ms INTEGER NOT NULL,
         holder TEXT NOT NULL, claim TEXT NOT NULL, epoch INTEGER NOT NULL, max_recoveries INTEGER NOT NULL,
         claims INTEGER NOT NULL, recoveries INTEGER NOT NULL, fruitless INTEGER NOT NULL, retries INTEGER NOT NULL,
         first_seq INTEGER NOT NULL, read_seq INTEGER NOT NULL, last_seq INTEGER NOT NULL, outputs INTEGER NOT NULL,
-        output_bytes INTEGER NOT NULL, batch INTEGER NOT NULL, usage BLOB NOT NULL, sum INTEGER NOT NULL,
+        output_bytes INTEGER NOT NULL, batch INTEGER NOT NULL, usage BLOB NOT NULL, continued_by TEXT NOT NULL,
+        sum INTEGER NOT NULL,
         UNIQUE (namespace, agent, id)) STRICT""",
     "CREATE INDEX runs_by_token ON runs (token)",
     "CREATE INDEX runs_by_agent ON runs (namespace, agent, number)",
-    "CREATE INDEX runs_by_status ON runs (namespace, status, number)",
+    "CREATE INDEX runs_by_status ON runs (status, namespace, number)",
     "CREATE INDEX runs_by_arguments ON runs (namespace, agent, fingerprint, number)",
     "CREATE INDEX runs_in_queue ON runs (namespace, agent, has_turn DESC, due_unix_ms, number) WHERE status < 4",
-    "CREATE INDEX runs_ready ON runs (namespace, workflow, ready_unix_ms, number) WHERE ready_unix_ms > 0",
-    "CREATE INDEX runs_ready_by_agent ON runs (namespace, agent) WHERE ready_unix_ms > 0",
+    """CREATE INDEX runs_ready ON runs (namespace, workflow, has_timer, ready_unix_ms, number, agent)
+        WHERE ready_unix_ms > 0""",
+    "CREATE INDEX runs_ready_by_agent ON runs (namespace, has_timer, agent) WHERE ready_unix_ms > 0",
     "CREATE INDEX runs_by_holder ON runs (holder, claim) WHERE status = 2",
     "CREATE INDEX runs_by_parent ON runs (parent) WHERE status < 4 AND parent > 0",
     "CREATE INDEX runs_ended ON runs (ended_unix_ms) WHERE status >= 4",
@@ -87,14 +90,21 @@ WORKFLOW_TABLES: Final = (
         arguments BLOB NOT NULL, cron TEXT NOT NULL, timezone TEXT NOT NULL, actor TEXT NOT NULL,
         due_unix_ms INTEGER NOT NULL, last_run INTEGER NOT NULL, sum INTEGER NOT NULL,
         UNIQUE (namespace, agent, name)) STRICT""",
-    "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number)",
+    "CREATE INDEX schedules_due ON schedules (namespace, workflow, due_unix_ms, number, agent)",
+    """CREATE TABLE pending_cancels (
+        parent INTEGER PRIMARY KEY, why INTEGER NOT NULL, is_forced INTEGER NOT NULL,
+        after_number INTEGER NOT NULL, upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    """CREATE TABLE payload_releases (
+        namespace TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, agent TEXT NOT NULL, sum INTEGER NOT NULL,
+        PRIMARY KEY (namespace, time_unix_ms, agent)) STRICT, WITHOUT ROWID""",
 )
 
 _OF_RUNS: Final = ("run_texts", "run_waits", "run_output")
 _OF_AGENTS: Final = ("runs", "messages", "schedules")
 _AGENT: Final = "namespace = ? AND agent = ?"
-_WORK: Final = "namespace = ? AND workflow = ? AND agent >= ? AND agent < ?"
 _IN_QUEUE: Final = f"INDEXED BY runs_in_queue WHERE {_AGENT} AND status < 4"
+_OF_HOLDER: Final = "INDEXED BY runs_by_holder WHERE status = 2 AND holder = ?"
+_DECODED_KEPT: Final = 256
 _CHANGED_KEPT: Final = 10_000
 """Beyond this many changed agents that nobody has asked for, all count as changed."""
 
@@ -103,6 +113,27 @@ class _Counters(NamedTuple):
     last_number: int = 0
     last_event: int = 0
     is_paused: int = 0
+
+
+class _Timed(NamedTuple):
+    """Rows that become due: the column of that time, their condition, and their table by time and by agent."""
+
+    time: str
+    which: str
+    by_time: str
+    by_agent: str
+
+
+_QUEUED_RUNS: Final = _Timed(
+    "ready_unix_ms",
+    "ready_unix_ms > 0 AND has_timer = 0",
+    "runs INDEXED BY runs_ready",
+    "runs INDEXED BY runs_ready_by_agent",
+)
+_TIMED_RUNS: Final = _QUEUED_RUNS._replace(which="ready_unix_ms > 0 AND has_timer = 1")
+_DUE_SCHEDULES: Final = _Timed(
+    "due_unix_ms", "1", "schedules INDEXED BY schedules_due", "schedules INDEXED BY sqlite_autoindex_schedules_1"
+)
 
 
 class RunFilter(NamedTuple):
@@ -120,6 +151,9 @@ class SqlWorkflowTables:
 
     Args:
         flush: writes buffered rows to the database.
+
+    Attributes:
+        may_have_pending_cancels: saves a query after most changes. Whoever finds that there are none clears it.
     """
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
@@ -127,12 +161,13 @@ class SqlWorkflowTables:
         self._flush = flush
         self._counters = _Counters()
         self._changes: list[bytes] = []
+        self._decoded: dict[Row, RunRecord] = {}
         self._changed_agents: dict[Target, None] | None = {}
-        self.exist = False
+        self.exist = self.may_have_pending_cancels = False
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
-        self.exist = self._sql.format >= WORKFLOWS_FORMAT
+        self.exist = self.may_have_pending_cancels = self._sql.format >= WORKFLOWS_FORMAT
         rows = self._select("workflows", "")
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
         self._changes.clear()
@@ -152,6 +187,10 @@ class SqlWorkflowTables:
         self._counters = self._counters._replace(is_paused=int(is_paused))
         self._put("workflows", (1, *self._counters))
         self._changed_agents = None
+
+    @property
+    def last_number(self) -> int:
+        return self._counters.last_number
 
     def next_number(self) -> int:
         self._counters = self._counters._replace(last_number=self._counters.last_number + 1)
@@ -192,40 +231,80 @@ class SqlWorkflowTables:
     def unended(self, target: Target, limit: int) -> Sequence[RunRecord]:
         return self._runs(f"{_IN_QUEUE} ORDER BY has_turn DESC, due_unix_ms, number LIMIT ?", *target[:2], limit)
 
+    def fruitless_run(self, target: Target) -> RunRecord | None:
+        return self._run(f"{_IN_QUEUE} AND has_turn = 1 AND status = 2 AND fruitless > 0", *target[:2])
+
     def count_unended(self, target: Target) -> int:
         return self._number(f"SELECT count(*) FROM runs {_IN_QUEUE}", *target[:2])
 
     def last_due_unix_ms(self, target: Target) -> int:
-        which = f"{_IN_QUEUE} AND has_turn = 0 AND is_delayed = 0"
+        which = f"{_IN_QUEUE} AND has_turn = 0 AND has_timer = 0"
         return self._number(f"SELECT due_unix_ms FROM runs {which} ORDER BY due_unix_ms DESC LIMIT 1", *target[:2])
 
     def ready_of(self, target: Target) -> RunRecord | None:
-        return self._run(f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND ready_unix_ms > 0", *target[:2])
+        return self._run(
+            f"INDEXED BY runs_ready_by_agent WHERE {_AGENT} AND has_timer IN (0, 1) AND ready_unix_ms > 0", *target[:2]
+        )
 
     def ready(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[RunRecord]:
-        index = "runs_ready_by_agent" if work.agent else "runs_ready"
-        which = f"INDEXED BY {index} WHERE {_WORK} AND ready_unix_ms > 0 AND ready_unix_ms <= ?"
-        found = [
-            run
-            for names in _names_of(work)
-            for run in self._runs(f"{which} ORDER BY ready_unix_ms, number LIMIT ?", *names, until_unix_ms, limit)
+        due = self._due(_QUEUED_RUNS, work, MAX_INTEGER, limit) + self._due(_TIMED_RUNS, work, until_unix_ms, limit)
+        return [run for _, number in sorted(due)[:limit] for run in self._runs("WHERE number = ?", number)]
+
+    def first_due(self, work: Work, now_unix_ms: int) -> tuple[int, int] | None:
+        """Return the time and the number of a run or schedule that a worker can claim, now or else next.
+
+        The time of a run without a timer is 0. A time after `now_unix_ms` may belong to an agent without the worker's
+        prefix, so it only says when to look again. Finding the worker's own could mean passing all sleeping runs.
+        """
+        for _, number in self._due(_QUEUED_RUNS, work, MAX_INTEGER, 1):
+            return 0, number
+        kinds = (_TIMED_RUNS, _DUE_SCHEDULES)
+        if work.agent or not work.prefix:
+            return min([each for kind in kinds for each in self._due(kind, work, MAX_INTEGER, 1)], default=None)
+        if due := [each for kind in kinds for each in self._due(kind, work, now_unix_ms, 1)]:
+            return min(due)
+        later = [
+            row
+            for time, which, by_time, _ in (kinds if self.exist else ())
+            for workflow in work.workflows
+            for row in self._sql.rows(
+                f"SELECT {time}, number FROM {by_time} WHERE namespace = ? AND workflow = ? AND {time} > ?"
+                f" AND {which} ORDER BY {time} LIMIT 1",
+                (work.namespace, workflow, now_unix_ms),
+            )
         ]
-        return sorted(found, key=lambda run: (run.ready_unix_ms, run.number))[:limit]
+        return min([(time, number) for time, number in later], default=None)
 
-    def claimed(self, holder: str, claim: str) -> Sequence[RunRecord]:
-        return self._runs("WHERE status = 2 AND holder = ? AND claim = ? ORDER BY number", holder, claim)
+    def claimed(self, work: Work, holder: str, claim: str) -> Sequence[RunRecord]:
+        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND claim = ? ORDER BY number", holder, claim)))
 
-    def cancelled_of(self, holder: str) -> Sequence[RunRecord]:
+    def cancelled_of(self, work: Work, holder: str) -> Sequence[RunRecord]:
         """Return the runs that a worker executes and that are to be cancelled."""
-        return self._runs("WHERE status = 2 AND holder = ? AND cancel > 0 ORDER BY number", holder)
+        return list(filter(work.covers, self._runs(f"{_OF_HOLDER} AND cancel > 0 ORDER BY number", holder)))
 
     def holders(self, namespace: str, limit: int) -> Sequence[str]:
         """Return the workers that execute runs."""
         query = "SELECT DISTINCT holder FROM runs INDEXED BY runs_by_holder WHERE status = 2 AND namespace = ? LIMIT ?"
         return [row[0] for row in self._sql.rows(query, (namespace, limit))] if self.exist else []
 
-    def unended_children(self, number: int) -> Sequence[RunRecord]:
-        return self._runs("WHERE status < 4 AND parent > 0 AND parent = ? ORDER BY number", number)
+    def unended_children(self, parent: int, after: int, upto: int, limit: int) -> Sequence[int]:
+        query = (
+            "SELECT number FROM runs INDEXED BY runs_by_parent WHERE status < 4 AND parent = ? AND parent > 0"
+            " AND number > ? AND number <= ? ORDER BY number LIMIT ?"
+        )
+        return [row[0] for row in self._sql.rows(query, (parent, after, upto, limit))]
+
+    def first_pending_cancel(self) -> PendingCancel | None:
+        for parent, why, is_forced, after, upto in self._select("pending_cancels", "ORDER BY parent LIMIT 1"):
+            return PendingCancel(parent, Cancel(why), bool(is_forced), after, upto)
+        return None
+
+    def save_pending_cancel(self, pending: PendingCancel) -> None:
+        self._put("pending_cancels", [int(each) for each in pending])
+        self.may_have_pending_cancels = True
+
+    def remove_pending_cancel(self, pending: PendingCancel) -> None:
+        self._delete("pending_cancels", "parent = ?", pending.parent)
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
@@ -256,13 +335,9 @@ class SqlWorkflowTables:
         ]
         return matching, seen[limit - 1].number if len(seen) > limit else 0
 
-    def count_unended_by_status(self) -> dict[RunStatus, int]:
-        """Count the unended runs of all namespaces."""
-        query = "SELECT status, count(*) FROM runs INDEXED BY runs_by_status WHERE status < 4 GROUP BY status"
-        return {RunStatus(status): count for status, count in self._sql.rows(query)} if self.exist else {}
-
     def save_run(self, run: RunRecord) -> None:
-        self._put("runs", tuple([int(each) if isinstance(each, int) else each for each in run]))
+        row = [int(each) if isinstance(each, int) else each for each in run]
+        self._remember((*row, self._put("runs", row)), run)
         self._note(run.target)
 
     def remove_run(self, run: RunRecord) -> None:
@@ -282,6 +357,14 @@ class SqlWorkflowTables:
             self._delete(table, _AGENT, *names)
         self._note(target)
         return unended
+
+    def add_release(self, target: Target, time_unix_ms: int) -> None:
+        # These rows outlive their agent, which can be erased after its deletion. They go once their payloads have.
+        oldest = "SELECT coalesce(min(touched_unix_ms), ?2) FROM payloads WHERE refs = 0 AND namespace = ?1"
+        self._delete(
+            "payload_releases", f"namespace = ?1 AND time_unix_ms < ({oldest})", target.namespace, time_unix_ms
+        )
+        self._put("payload_releases", (target.namespace, time_unix_ms, target.agent))
 
     def text(self, number: int, which: Text) -> bytes:
         rows = self._select("run_texts", "WHERE run = ? AND which = ?", number, int(which))
@@ -373,9 +456,8 @@ class SqlWorkflowTables:
 
     def due_schedules(self, work: Work, until_unix_ms: int, limit: int) -> Sequence[Schedule]:
         """Return the schedules that are due until a time, the earliest first."""
-        which = f"INDEXED BY schedules_due WHERE {_WORK} AND due_unix_ms <= ? ORDER BY due_unix_ms, number LIMIT ?"
-        found = [each for names in _names_of(work) for each in self._schedules(which, *names, until_unix_ms, limit)]
-        return sorted(found, key=lambda each: (each.due_unix_ms, each.number))[:limit]
+        due = self._due(_DUE_SCHEDULES, work, until_unix_ms, limit)
+        return [each for _, number in due for each in self._schedules("WHERE number = ?", number)]
 
     def save_schedule(self, schedule: Schedule) -> None:
         self._put("schedules", schedule)
@@ -384,16 +466,64 @@ class SqlWorkflowTables:
     def remove_schedule(self, schedule: Schedule) -> None:
         self._delete("schedules", "number = ?", schedule.number)
 
+    def _due(self, kind: _Timed, work: Work, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
+        """Return the times and numbers of the first rows that a worker can take until a time."""
+        if not (self.exist and limit):
+            return []
+        workflows = dict.fromkeys(work.workflows)
+        found = [each for workflow in workflows for each in self._due_of(kind, work, workflow, until_unix_ms, limit)]
+        return sorted(found)[:limit]
+
+    def _due_of(self, kind: _Timed, work: Work, workflow: str, until_unix_ms: int, limit: int) -> list[tuple[int, int]]:
+        """Read the rows that are due and those of the worker's agents side by side, until either gives the answer.
+
+        So a claim is slowed neither by a queue of other agents nor by the sleeping runs of its own.
+        """
+        time, first = kind.time, work.agent or work.prefix
+        end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
+        due = self._sql.each(
+            f"SELECT {time}, number, agent FROM {kind.by_time} WHERE namespace = ? AND workflow = ? AND {kind.which}"
+            f" AND {time} <= ? ORDER BY {time}, number",
+            (work.namespace, workflow, until_unix_ms),
+        )
+        own = self._sql.each(
+            f"SELECT {time}, number, workflow FROM {kind.by_agent} WHERE namespace = ? AND agent >= ? AND agent < ?"
+            f" AND {kind.which}",
+            (work.namespace, first, end),
+        )
+        by_time, by_agent = list[tuple[int, int]](), list[tuple[int, int]]()
+        with closing(due), closing(own):
+            for unix_ms, number, agent in due:
+                if first <= agent < end:
+                    by_time.append((unix_ms, number))
+                    if len(by_time) == limit:
+                        break
+                elif (row := next(own, None)) is None:
+                    return by_agent
+                elif row[2] == workflow and row[0] <= until_unix_ms:
+                    by_agent.append((row[0], row[1]))
+        return by_time
+
     def _runs(self, which: str, *values: Value) -> list[RunRecord]:
-        return [
-            run._replace(
-                status=RunStatus(run.status),
-                cancel=Cancel(run.cancel),
-                is_delayed=bool(run.is_delayed),
-                has_turn=bool(run.has_turn),
-            )
-            for run in map(RunRecord._make, self._select("runs", which, *values))
-        ]
+        found = []
+        for row in self._sql.rows(f"SELECT * FROM runs {which}", values) if self.exist else ():
+            if (run := self._decoded.get(row)) is None:
+                run = RunRecord._make(_checked(self._sql, "runs", row))
+                run = run._replace(
+                    status=RunStatus(run.status),
+                    cancel=Cancel(run.cancel),
+                    has_timer=bool(run.has_timer),
+                    has_turn=bool(run.has_turn),
+                )
+                self._remember(row, run)
+            found.append(run)
+        return found
+
+    def _remember(self, row: Row, run: RunRecord) -> None:
+        """A command reads the same row many times. The key is the whole row, so damage is still noticed."""
+        if len(self._decoded) >= _DECODED_KEPT:
+            self._decoded.clear()
+        self._decoded[row] = run
 
     def _run(self, which: str, *values: Value) -> RunRecord | None:
         return next(iter(self._runs(which, *values)), None)
@@ -413,14 +543,16 @@ class SqlWorkflowTables:
         row = self._sql.row(query, values) if self.exist else None
         return 0 if row is None else int(row[0])
 
-    def _put(self, table: str, row: Sequence[Value]) -> None:
-        total = row_sum(*row)
+    def _put(self, table: str, row: Sequence[Value]) -> int:
+        """Store a row, and return its checksum."""
+        total = row_sum(*_portable(row))
         self._sql.execute(f"INSERT OR REPLACE INTO {table} VALUES ({'?, ' * len(row)}?)", (*row, total))
         self._changes.append(b"+%b %d" % (table.encode(), total))
+        return total
 
     def _delete(self, table: str, which: str, *values: Value) -> None:
         self._sql.execute(f"DELETE FROM {table} WHERE {which}", values)
-        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*values)))
+        self._changes.append(b"-%b %d" % (table.encode(), row_sum(*_portable(values))))
 
     def _note(self, target: Target) -> None:
         if self._changed_agents is not None:
@@ -441,7 +573,7 @@ def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    for table in ("workflows", *_OF_AGENTS, *_OF_RUNS):
+    for table in ("workflows", "pending_cancels", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 _checked(sql, table, row)
@@ -457,12 +589,10 @@ def check_workflows(sql: SqliteConnection) -> None:
 
 def _checked(sql: SqliteConnection, table: str, row: Sequence[Any]) -> list[Any]:
     *columns, stored = row
-    check_sum(sql.path, f"a row of {table}", stored, *columns)
+    check_sum(sql.path, f"a row of {table}", stored, *_portable(columns))
     return columns
 
 
-def _names_of(work: Work) -> list[tuple[str, str, str, str]]:
-    """Return the values of `_WORK` for each workflow."""
-    first = work.agent or work.prefix
-    end = first + ("\x01" if work.agent else AFTER_ANY_NAME)
-    return [(work.namespace, workflow, first, end) for workflow in dict.fromkeys(work.workflows)]
+def _portable(columns: Sequence[Value]) -> list[Value]:
+    """Return the values for a checksum. It takes the `repr` of a text, which for new characters depends on Python."""
+    return [each.encode() if type(each) is str and not each.isascii() else each for each in columns]
