@@ -39,7 +39,7 @@ def _save_without_timer(rows, run):
 
 
 def _save_without_delay(rows, run):
-    _save_run(rows, run._replace(ready_unix_ms=min(1, run.ready_unix_ms)) if run.is_delayed else run)
+    _save_run(rows, run._replace(ready_unix_ms=min(1, run.ready_unix_ms)) if run.has_timer and not run.has_turn else run)
 
 
 def _add_no_reset(output, event):
