@@ -7,7 +7,7 @@ Rules of the pages:
   `$ pytest NAME` and `$ pytest -n N examples/NAME` run; of `serve`, `dev` and the other `member` commands the
   arguments are checked, of `curl` the address; `$ make` has to name a target, `$ pip install` a clone or the
   placeholder of the git URL, with an extra that exists or with none. Anything else is refused here, so that nothing is
-  left untried.
+  left untried. `$ tallystick work` runs beside the rest of its page, and has to end with 0 after SIGTERM.
 - A `js` block joins with the stock Yjs client: its address has to be one; `test_yjs` runs such clients.
 - A `toml` block is a node's configuration; the `TALLYSTICK_` variables of an `sh` block have to exist.
 """
@@ -24,7 +24,8 @@ import shlex
 import sys
 import tomllib
 import types
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -65,6 +66,8 @@ RUN: Final = frozenset(
         "verify",
         "backup",
         "restore",
+        "run",
+        "schedule",
     }
 )
 CLIENT_VARIABLES: Final = frozenset({"TALLYSTICK_ENDPOINTS", "TALLYSTICK_NAMESPACE"})
@@ -111,6 +114,7 @@ class Reader:
     def __init__(self, endpoints: str, folder: Path, environment: Mapping[str, str] | None = None) -> None:
         self._folder = folder
         self._endpoints = endpoints
+        self._workers = AsyncExitStack()
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("TALLYSTICK_")},
             **(environment or {}),
@@ -136,6 +140,7 @@ class Reader:
             client = names.get("client")  # as readers paste it: without `async with`
             if isinstance(client, tallystick.Client):
                 await client.close()
+            await self._workers.aclose()
 
     async def run_block(self, page: str, block: Block, names: dict[str, object]) -> None:
         match block.language:
@@ -181,6 +186,8 @@ class Reader:
                 await self.command(*words)
             case ["tallystick", name, *_] if name in RUN:
                 await self.command(sys.executable, "-m", "tallystick_node.cli", *words[1:])
+            case ["tallystick", "work", *arguments]:
+                await self._workers.enter_async_context(self._working(arguments))
             case ["tallystick", ("serve" | "dev" | "compact-files" | "mcp" | "console") as name, *arguments]:
                 cli_command(name).make_context(name, arguments)
             case ["tallystick", "member", ("list" | "transfer-leadership"), *_]:
@@ -227,6 +234,20 @@ class Reader:
         text = out.decode()
         assert process.returncode == 0, f"{' '.join(words)} ended with {process.returncode}:\n{text}"
         return text
+
+    @asynccontextmanager
+    async def _working(self, arguments: Sequence[str]) -> AsyncIterator[None]:
+        words = (sys.executable, "-m", "tallystick_node.cli", "work", *arguments)
+        process = await asyncio.create_subprocess_exec(*words, cwd=self._folder, env=self._environment)
+        try:
+            yield
+            process.terminate()
+            async with asyncio.timeout(PROGRAM_S):
+                assert await process.wait() == 0, "`tallystick work` has failed"
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
 
     async def start(self, program: str) -> asyncio.subprocess.Process:
         """Starts a program that is to be killed."""
