@@ -301,12 +301,15 @@ class RunResponse(_message.Message):
     IS_PAUSED_FIELD_NUMBER: _builtins.int
     REPLAYED_FIELD_NUMBER: _builtins.int
     HAS_LATER_WRITES_FIELD_NUMBER: _builtins.int
+    IS_TIME_UNKNOWN_FIELD_NUMBER: _builtins.int
     now_unix_ms: _builtins.int
     is_paused: _builtins.bool
     """the store was restored, and its runs have not been resumed"""
     replayed: _builtins.bool
     has_later_writes: _builtins.bool
     """of RetryRun: the agent's log has grown since the run failed"""
+    is_time_unknown: _builtins.bool
+    """the clocks disagree: `now_unix_ms` is that of one node, so no timer may use it"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -320,10 +323,11 @@ class RunResponse(_message.Message):
         is_paused: _builtins.bool = ...,
         replayed: _builtins.bool = ...,
         has_later_writes: _builtins.bool = ...,
+        is_time_unknown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_later_writes", b"has_later_writes", "header", b"header", "is_paused", b"is_paused", "is_time_unknown", b"is_time_unknown", "now_unix_ms", b"now_unix_ms", "replayed", b"replayed", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -344,6 +348,7 @@ class StartRunRequest(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -356,6 +361,8 @@ class StartRunRequest(_message.Message):
     continues: _builtins.bool
     """Return the agent's unended run with these arguments instead, or retry the newest one if it has failed."""
     actor: _builtins.str
+    inherits_cancel: _builtins.bool
+    """The code of the parent has not got a cancel yet. So a cancel that is stored for the parent reaches this run too."""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -374,10 +381,11 @@ class StartRunRequest(_message.Message):
         parent: Global___RunName | None = ...,
         continues: _builtins.bool = ...,
         actor: _builtins.str = ...,
+        inherits_cancel: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "id", b"id", "if_busy", b"if_busy", "parent", b"parent", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
