@@ -263,6 +263,7 @@ measure: Final = _fields(
     updates="size.updates",
     writers="size.writers",
     tombstones="size.tombstones",
+    omit=("takes_keys",),
 )
 late_edit: Final = _fields(context_pb2.LateEdit, LateEdit, changes=_changes)
 node_trim: Final = _fields(
