@@ -100,11 +100,11 @@ def test_the_twin_is_fresh_and_rendering_is_deterministic() -> None:
 @pytest.mark.slow
 def test_a_new_method_gets_a_twin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     module = generator()
-    shutil.copytree(ROOT / "client" / "tallystick", tmp_path, dirs_exist_ok=True)
-    agent = tmp_path / "agents" / "agent.py"
+    package = shutil.copytree(ROOT / "client" / "tallystick", tmp_path / "tallystick")
+    agent = package / "agents" / "agent.py"
     new = '    async def nap(self, *, for_s: float = 1.0) -> Revision:\n        """Naps."""\n        raise OSError\n\n'
     agent.write_text(agent.read_text().replace("    async def delete(", f"{new}    async def delete(", 1))
-    monkeypatch.setattr(module, "PACKAGE", tmp_path)
+    monkeypatch.setattr(module, "PACKAGE", package)
     assert "def nap(self, *, for_s: float = 1.0) -> Revision:" in module.render()
     assert "self._portal.run(self._inner.nap(for_s=for_s))" in module.render()
 
