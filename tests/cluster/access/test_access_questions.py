@@ -277,6 +277,10 @@ async def test_the_audit_log_names_the_question_not_its_agent(tmp_path):
             await leave_open(admin, "ann")
 
         async def appended():
-            return [line["names"] for line in lines(tmp_path / "a" / "audit") if line.get("call") == "Append"] or None
+            attempts = [line for line in lines(tmp_path / "a" / "audit") if line.get("call") == "Append"]
+            return attempts if any(line["result"] == "OK" for line in attempts) else None
 
-        assert await eventually(appended, within_s=30, what="the line is written") == [[question_log("ann", "q")]]
+        attempts = await eventually(appended, within_s=30, what="the line is written")
+        # A node that has just started may refuse the first attempts, and each of them has a line.
+        assert [line["names"] for line in attempts] == [[question_log("ann", "q")]] * len(attempts)
+        assert [line["result"] for line in attempts].count("OK") == 1
