@@ -158,7 +158,8 @@ def keep_erased_keys(tables: Tables, logs: Iterable[LogRecord], now_unix_ms: int
     tables.erasures.remove_expired_keys(now_unix_ms)
     for log in logs:
         if log.target.branch == MAIN:  # a write to a branch creates no agent
-            names = [_erased_key_name(log.target, key) for key in tables.erasures.keys_of(log)]
+            keys = [*tables.erasures.keys_of(log), *tables.workflows.keys_of(log.target, limits.ERASED_RUN_KEYS)]
+            names = [_erased_key_name(log.target, key) for key in keys]
             tables.erasures.add_keys(names, now_unix_ms + limits.ERASED_KEYS_MS)
 
 

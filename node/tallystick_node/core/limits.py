@@ -304,6 +304,9 @@ USAGE_ANCESTORS: Final = 32
 CIRCLE_RUNS: Final = 10_000
 """Runs that are followed to find out whether a run would wait for itself."""
 
+ERASED_RUN_KEYS: Final = 1000
+"""The newest runs of an erased agent, and its newest messages, whose ids and keys don't create it again for an hour."""
+
 RUNS_CANCELLED_AT_ONCE: Final = 300
 """Children of cancelled runs that one command reaches. The leader continues with the others at once."""
 

@@ -8,9 +8,10 @@ import contextlib
 import pytest
 
 import tallystick
-from tallystick import Compacted, NotFound, RetentionPolicy, RunCancelled, ops
+from tallystick import Compacted, NotFound, Reason, RetentionPolicy, RunCancelled, ops
 from tallystick.runs.large_results import INLINE_BYTES
-from tests.simulated.harness.removal import GRACE_S, events, kinds, names, play, seqs, tables_with
+from tallystick_node.config.values import ArchiveSetting
+from tests.simulated.harness.removal import GRACE_S, events, kinds, names, play, refused, seqs, tables_with
 from tests.simulated.removal.test_erase import SECRET, nodes_with, payload_ids, without_secure_delete
 from tests.simulated.removal.test_erase import play as play_without_collection
 from tests.simulated.workflows.harness import has_status, note, output_of
@@ -77,6 +78,32 @@ def test_an_erasure_removes_the_payloads_of_runs_that_were_removed_before():
     play_without_collection(scenario, nodes=1, runs_kept_s=10)
 
 
+def test_a_delayed_start_or_message_does_not_bring_an_erased_agent_back():
+    async def scenario(cluster, client):
+        agent = client.agent("a")
+        attempts = (lambda: agent.start(echo, SECRET, id=f"{SECRET} id"), lambda: agent.send(SECRET, key=SECRET))
+        for attempt in attempts:
+            await attempt()
+        await agent.erase()
+        for attempt in attempts:
+            with refused(Reason.KEY_REUSED, erased="true"):
+                await attempt()
+        assert (await names(client), await tables_with(cluster, SECRET)) == ([], set())
+        await agent.start(echo, "new")
+
+    play(scenario)
+
+
+def test_the_first_mutation_of_an_agent_that_a_run_has_created_can_be_archived(tmp_path):
+    async def scenario(_cluster, client):
+        agent = client.agent("a")
+        await agent.run(echo, "x")
+        await retain(client, agent, "cold")
+        assert len(await seqs(agent)) == 1 and any(tmp_path.rglob("a/**/*"))
+
+    play(scenario, archives=(ArchiveSetting("cold", tmp_path),))
+
+
 @pytest.mark.parametrize("how", ["alone", "by prefix", "in a transaction"])
 def test_a_deletion_takes_runs_messages_and_schedules_with_it(how):
     async def scenario(cluster, client):
@@ -127,11 +154,11 @@ def test_payloads_stay_as_long_as_their_run_and_output_goes_first():
     play(scenario, runs_kept_s=60, run_output_kept_s=20)
 
 
-async def retain(client, agent):
+async def retain(client, agent, archive=None):
     """Append twice, and remove all earlier mutations that nothing holds."""
     for _ in range(2):
         await agent.append(ops.increment("/n"))
-    await client.retention.set(RetentionPolicy(max_mutations=1))
+    await client.retention.set(RetentionPolicy(max_mutations=1, archive=archive))
     assert not any([done.failure async for done in client.retention.run()])
 
 

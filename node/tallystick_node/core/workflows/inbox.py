@@ -84,7 +84,7 @@ def send(tables: Tables, command: SendMessage) -> Applied:
             metadata={"limit": str(limits.INBOX_MESSAGES)},
         )
     runs.check_payloads(tables, target, command.value)
-    events = runs.create_agent(tables, target, now, command.actor)
+    events = runs.create_agent(tables, target, now, command.actor, command.key)
     message = Message(
         rows.next_number(), target.namespace, target.agent, command.key, command.actor, now, command.value
     )

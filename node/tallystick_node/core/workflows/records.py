@@ -316,6 +316,10 @@ class WorkflowTables(Protocol):
         """Remove all rows of an agent, and return the numbers of its unended runs."""
         ...
 
+    def keys_of(self, target: Target, limit: int) -> Sequence[str]:
+        """Return what identifies the requests that made an agent's newest runs and messages."""
+        ...
+
     def add_release(self, target: Target, time_unix_ms: int) -> None:
         """Record that a row of an agent has stopped referring to payloads, so that an erasure still finds these."""
         ...

@@ -19,6 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, payloads
+from tallystick_node.core.idempotency import check_erased_key
 from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, ReleaseLease
 from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
 from tallystick_node.core.steps import StepResult
@@ -290,7 +291,7 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
         )
     _check_queue_has_room(tables, target)
     check_payloads(tables, target, command.arguments)
-    events = create_agent(tables, target, now, command.actor)
+    events = create_agent(tables, target, now, command.actor, command.id)
     events += _cancel(tables, in_the_way, Cancel.INTERRUPTED, now, is_forced=False)
     number = rows.next_number()
     run = RunRecord(
@@ -530,8 +531,13 @@ def running_run(tables: Tables, target: Target, number: int, epoch: int) -> RunR
     return run
 
 
-def create_agent(tables: Tables, target: Target, now: int, actor: str) -> list[Event]:
-    """Create what the first row of an agent needs. It gets a log, so that it can be listed, deleted and erased."""
+def create_agent(tables: Tables, target: Target, now: int, actor: str, key: str = "") -> list[Event]:
+    """Create what the first row of an agent needs. It gets a log, so that it can be listed, deleted and erased.
+
+    `key` identifies the request, so that a delayed attempt does not bring an erased agent back.
+    """
+    if key and tables.log(target) is None:
+        check_erased_key(tables, target, key, now)
     events = list(ensure_log(tables, target, now, actor))  # First, since it may refuse.
     tables.workflows.create()
     return events

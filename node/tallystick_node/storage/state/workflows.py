@@ -358,6 +358,12 @@ class SqlWorkflowTables:
         self._note(target)
         return unended
 
+    def keys_of(self, target: Target, limit: int) -> Sequence[str]:
+        runs = self._runs(f"INDEXED BY runs_by_agent WHERE {_AGENT} ORDER BY number DESC LIMIT ?", *target[:2], limit)
+        query = f"SELECT key FROM messages WHERE {_AGENT} ORDER BY number DESC LIMIT ?"
+        keys = [row[0] for row in self._sql.rows(query, (*target[:2], limit))] if self.exist else []
+        return [*keys, *(key for run in runs for key in (run.id, run.continued_by) if key)]
+
     def add_release(self, target: Target, time_unix_ms: int) -> None:
         # These rows outlive their agent, which can be erased after its deletion. They go once their payloads have.
         oldest = "SELECT coalesce(min(touched_unix_ms), ?2) FROM payloads WHERE refs = 0 AND namespace = ?1"
