@@ -277,11 +277,11 @@ def test_a_worker_that_has_lost_its_lease_changes_nothing(store):
     assert (store.now(run), run.outputs) == (run, 1)
 
 
-def test_a_paused_store_fires_no_schedule(store):
-    store.do(schedule("a", NOW))
+def test_a_paused_store_fires_no_schedule_and_gives_no_run_to_a_worker(store):
+    store.all([schedule("a", NOW), start("b")])
     store.rows.set_paused(is_paused=True)
     fire = schedules.FireSchedule(NOW, target(), "s", NOW, LATER)
-    assert store.do(fire).schedule.last_run == 0
+    assert (store.do(fire).schedule.last_run, store.do(claim()).runs) == (0, ())
     assert store.all([runs.ResumeRuns(NOW), fire])[1].schedule.last_run
 
 
