@@ -1157,8 +1157,8 @@ class Agent:
         """In a workflow of this agent, return 32 random hex digits. A later execution gets the same ones.
 
         Args:
-            key: distinguishes this call from others, which are otherwise known by their order. Parallel threads need one each,
-                and so do parallel tasks that use `asyncio.sleep` or `asyncio.to_thread` between their calls.
+            key: distinguishes this call from others, which are otherwise known by their order. Parallel threads need
+                one each, and so do parallel tasks that use `asyncio.sleep` or `asyncio.to_thread` between their calls.
 
         Raises:
             Invalid: such a thread or task has made an equal call at about the same time.

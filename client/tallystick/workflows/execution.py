@@ -491,7 +491,7 @@ class Execution(Run):
             remedy = "Give each a `key`" if call.label not in (_RECEIVE, "agent.read") else "Call it in one of them"
             raise Invalid(
                 f"two parallel tasks or threads of workflow {self._workflow.name} call {call.label}, and a later "
-                f"execution could not tell which call was whose. {remedy}, or move it into a step with arguments"
+                f"execution could swap their results. {remedy}, or move it into a step with arguments"
             )
         others: list[object] = [each for each in list(self.threads) if each is not self._tasks]
         if self._blocking is None and own is not self._code:

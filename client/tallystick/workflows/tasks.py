@@ -76,7 +76,7 @@ class Code:
         return asyncio.wrap_future(future)
 
     def is_at_work(self) -> bool:
-        """Return whether a task or thread is between two calls, and will go on by itself."""
+        """Return whether a task or thread is between two calls, and will continue by itself."""
         frames = sys._current_frames() if self._run.threads else {}  # noqa: SLF001 - documented, despite its name
         innermost = (frames.get(ident) for ident in list(self._run.threads.values()))
         if any(frame is not None and frame.f_globals.get("__name__") not in _BLOCKED_IN for frame in innermost):

@@ -24,6 +24,7 @@ from tallystick_node.core.contexts import WriterIdsEvent
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.payloads import PayloadEvent, PayloadsCollectedEvent
 from tallystick_node.core.state_machine import Event
+from tallystick_node.core.workflows.records import WorkflowEvent
 
 TYPES = {
     FieldDescriptor.CPPTYPE_BOOL: "bool",
@@ -143,5 +144,6 @@ def test_each_event_that_is_watched_has_a_message():
         AccessEvent,
         PayloadEvent,
         PayloadsCollectedEvent,
+        WorkflowEvent,
     }  # a mutation depends on the client
     assert set(get_args(Event)) == {*watch_events._EVENTS} | unwatched
