@@ -5,7 +5,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from tallystick import Mutation, ops
+from tallystick import Mutation, ops, step, workflow
 from tallystick_node.console.paths import agent_path
 from tests.console.harness import HOSTILE, HOSTILE_SHOWN
 from tests.wait import until_sync
@@ -149,6 +149,31 @@ def test_questions_and_unsettled_steps_have_their_buttons(tab, demo):
     expect(step.get_by_role("button", name="Settle")).to_be_visible()
     expect(page.get_by_text("lease expired")).to_be_visible()
     tab.screenshots("agent-stopped")
+
+
+@step(name="page-draft")
+def draft():
+    return "text"
+
+
+@workflow
+def write(agent):
+    draft()
+    agent.append(ops.set("/n", 1))
+
+
+def test_an_agent_with_runs_of_a_workflow(tab, client):
+    agent = client.agent("writer")
+    run = agent.start(write)
+    page = tab.open(agent_path(client.namespace, "writer"))
+    expect_seq(page, 1)
+    expect(lists_of(page)).to_contain_text("No change")
+    with client.worker(write):
+        run.result()
+    expect(point_of(page)).to_contain_text("n: 1")
+    show(page, "Steps")
+    expect(lists_of(page).get_by_role("listitem").filter(has_text="page-draft")).to_contain_text("completed")
+    expect(lists_of(page)).not_to_contain_text("run::")
 
 
 def test_the_end_is_live_and_a_chosen_point_stays(tab, client):

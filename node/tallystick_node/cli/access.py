@@ -389,7 +389,9 @@ def check(
     rules = asyncio.run(read())
     identity = Identity(who, groups=tuple(f"group:{each.removeprefix('group:')}" for each in groups))
     permissions = Policy(rules).permissions(identity)
-    is_allowed = need.is_met(permissions)
+    is_allowed = need.is_met(permissions) or (
+        need.right is Right.SEND and need._replace(right=Right.WRITE).is_met(permissions)
+    )
     why = "" if is_allowed else f"{who!r} is blocked" if permissions.is_blocked else denied(who, need).message
     if connection.as_json:
         write_json({"allowed": is_allowed, "why": why, "mode": rules.mode})

@@ -10,7 +10,8 @@ import pytest_asyncio
 import tallystick
 from tallystick import Denied, RunName, ops
 from tallystick.testing.wait import eventually
-from tests.cluster.harness.access import AccessCluster, grant
+from tallystick.v1.workflow_pb2_grpc import WorkflowServiceStub
+from tests.cluster.harness.access import ADMIN, AccessCluster, grant
 from tests.cluster.harness.access_calls import request_of
 from tests.unit.access.audit.helpers import lines
 from tests.wait import WITHIN_S, until
@@ -134,6 +135,19 @@ async def test_a_reader_sees_no_names_of_other_agents(cluster, monkeypatch):
             stream = channel.unary_stream("/tallystick.v1.WorkflowService/FollowRun")(request.SerializeToString())
             first = await stream.read()
             assert b"team/lead" in first and b"team/helper" not in first
+
+
+async def test_the_claim_of_another_worker_gives_no_run_beyond_the_grant(cluster):
+    async def claimed(who, prefix):
+        work = {"namespace": cluster.namespace, "workflows": ["helper"], "prefix": prefix, "holder": "known"}
+        request = request_of("ClaimRuns", work=work, max_recoveries=[1], claim="1", ttl_ms=60_000, limit=1)
+        async with cluster.channel(who, cluster.endpoint("a")) as channel:
+            return [run.agent for run in (await WorkflowServiceStub(channel).ClaimRuns(request)).runs]
+
+    async with cluster.connect() as admin:
+        await admin.agent("other").start(helper)
+    assert await claimed(ADMIN, "") == ["other"]
+    assert await claimed("worker", "team/") == []
 
 
 async def test_send_allows_only_sending(cluster):

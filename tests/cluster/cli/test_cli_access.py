@@ -121,7 +121,10 @@ async def test_wrong_arguments_change_nothing(cluster, words, said):
 async def test_check_answers_as_the_rules_do(cluster):
     await access(cluster, "grant", "*", "read,write", "crm", "--agent", "{me}/*", "--context", "plan")
     await access(cluster, "grant", "group:ops", "operate")
+    await access(cluster, "grant", "hook", "send", "crm", "--agent", "chat/*")
     answers = {
+        "hook send crm --agent chat/1": 0, "hook write crm --agent chat/1": 1, "hook send crm --agent bob/1": 1,
+        "ann send crm --agent ann/1": 0,
         "ann write crm --agent ann/1": 0, "ann write crm --agent 'ann/x*'": 0, "ann read crm --context plan": 0,
         "ann write crm --agent bob/1": 1, "ann write crm --agent 'ann*'": 1, "ann read crm --agent plan": 1,
         "ann read crm": 1, "ann delete crm --agent ann/1": 1, "eve read crm --context plan": 1,

@@ -17,7 +17,7 @@ from tallystick_node.cli import main
 from tests.wait import WITHIN_S, until_sync
 
 FLOWS = """
-import asyncio, pathlib, time
+import asyncio, os, pathlib, time
 import tallystick
 
 def mark(name):
@@ -29,23 +29,27 @@ async def slow(name):
     mark(name)
     while not pathlib.Path("go").exists():
         await asyncio.sleep(0.01)
+    return os.getpid()
 
 @tallystick.step
 def slow_plain(name):
     mark(name)
     while not pathlib.Path("go").exists():
         time.sleep(0.01)
+    return os.getpid()
 
 @tallystick.workflow
 async def awaited(agent):
-    await slow("async-1")
-    await slow("async-2")
+    first = await slow("async")
+    while await slow("") == first:  # Only another process gets past this.
+        pass
     return "a"
 
 @tallystick.workflow
 def plain(agent):
-    slow_plain("plain-1")
-    slow_plain("plain-2")
+    first = slow_plain("plain")
+    while slow_plain("") == first:
+        pass
     return "p"
 
 @tallystick.workflow
@@ -85,18 +89,17 @@ def test_a_signal_lets_the_steps_finish_and_another_worker_continues(folder):
         with tallystick.sync.connect(folder / "agents") as client:
             other = client.agent("other").start("awaited")
             runs = [client.agent(f"mine/{name}").start(name) for name in ("awaited", "plain")]
-            until_sync(lambda: marks(folder) == ["async-1", "plain-1"])
+            until_sync(lambda: marks(folder) == ["async", "plain"])
             first.terminate()
             assert "Finishing the steps" in first.stderr.readline()
-            client.status()  # The workers have been told to stop by the time of this answer.
             (folder / "go").touch()
             assert first.wait(WITHIN_S) == 0
-            assert marks(folder) == ["async-1", "plain-1"] and other.info().started is None
+            assert other.info().started is None
             other.cancel()
 
             with working(folder, "flows.py") as second:
                 assert [run.result(timeout_s=WITHIN_S) for run in runs] == ["a", "p"]
-                assert marks(folder) == ["async-1", "async-2", "plain-1", "plain-2"]
+                assert marks(folder) == ["async", "plain"]
                 assert [run.info().recoveries for run in runs] == [0, 0]
 
                 client.agent("mine/stuck").start("stuck")

@@ -117,7 +117,7 @@ class ActivityQueries:
         while True:
             query = f"SELECT count(*), max(number) FROM ({batch})"  # noqa: S608
             count, after = self._sql.rows(query, (status.value, namespace, after, size))[0]
-            total += count
+            total += int(count)
             yield
             if count < size:
                 return total
