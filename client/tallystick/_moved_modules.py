@@ -49,9 +49,11 @@ class _MovedModule(ModuleType):
     def __getattr__(self, name: str) -> object:
         if name.startswith("__"):
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-        value: object = getattr(
-            importlib.import_module(f"tallystick.{_MOVED[self.__name__.removeprefix('tallystick.')]}"), name
-        )
+        try:
+            module = importlib.import_module(f"tallystick.{_MOVED[self.__name__.removeprefix('tallystick.')]}")
+        except ImportError as error:  # Libraries that search all modules for a name expect no other error.
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}: {error}") from error
+        value: object = getattr(module, name)
         return value
 
 

@@ -45,3 +45,8 @@ def test_moved_modules_have_the_same_classes() -> None:
 def test_pickles_of_version_0_2_find_what_they_name(module: str, name: str, public: str) -> None:
     found = pickle.loads(f"ctallystick.{module}\n{name}\n.".encode())  # noqa: S301
     assert found is getattr(importlib.import_module(f"tallystick.{public}".rstrip(".")), name)
+
+
+def test_a_search_of_all_modules_survives_a_missing_framework(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "tallystick.integrations.google_adk._sessions", None)
+    assert getattr(sys.modules["tallystick.integrations.google_adk._layout"], "anything", None) is None
