@@ -15,6 +15,7 @@ from tests.simulated.workflows.harness import happened, has_happened, has_status
 
 @tallystick.workflow
 async def waiting_at_once(agent):
+    await asyncio.sleep(0.1)
     try:
         return await agent.receive()
     except asyncio.CancelledError:

@@ -132,14 +132,13 @@ async def test_a_write_to_another_agent_outside_steps_is_warned_about(cluster, c
     assert "workflow meddling reads or writes another agent" in caplog.text
 
 
-@tallystick.step(name="fetch", once_per="url")
-async def fetch(url, *, effect_key):
+async def fetch():
     await tallystick.emit("fetching")
 
 
 @tallystick.workflow
 async def fetching(agent):
-    await fetch("https://example.com/" + "ü" * 95)
+    await agent.step("fetch " + "x" * 200, fetch)
 
 
 @simulated()

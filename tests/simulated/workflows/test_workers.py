@@ -87,7 +87,13 @@ async def test_a_worker_stops_when_its_client_is_closed_and_its_run_continues_el
 
 
 @simulated()
-async def test_run_takes_no_run_that_is_queued_behind_its_own(cluster, client):
+async def test_run_takes_no_run_that_is_queued_behind_its_own(cluster, client, monkeypatch):
+    ended = tallystick.RunHandle._ended
+
+    async def ended_late(handle):
+        return await asyncio.sleep(1, await ended(handle))
+
+    monkeypatch.setattr(tallystick.RunHandle, "_ended", ended_late)
     agent = client.agent("a")
     own = asyncio.create_task(agent.run(job, "own"))
     await has_happened("own 0")
@@ -180,8 +186,8 @@ async def test_a_run_keeps_its_lease_for_a_pause_that_it_has_granted(cluster, cl
         await has_happened("one")
         await asyncio.sleep(1.1)
         async with agent.pause():
-            assert await run.status() == "running"
             await asyncio.sleep(10)
+            assert await run.status() == "running"
             await agent.append(ops.set("/edited", 1))
         await run.result()
     assert (await run.info()).recoveries == 0
