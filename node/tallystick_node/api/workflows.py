@@ -38,7 +38,7 @@ _AWAITED_SHOWN: Final = 100
 _HOLDERS: Final = 1000
 _FIRED_AT_ONCE: Final = 100
 _REPEAT_WORK_S: Final = 0.05
-"""The first pause before a worker hears again of work that it has not claimed. Another node's clock may be behind."""
+"""The first pause before a worker is reminded of work that it has not claimed. Another node's clock may be behind."""
 _UNKNOWN_TIME_S: Final = 0.5
 """How often a stream with a timer looks whether the node knows cluster time again."""
 _BETWEEN_NEWS_S: Final = 0.002

@@ -538,7 +538,7 @@ def create_agent(tables: Tables, target: Target, now: int, actor: str, key: str 
     """
     if key and tables.log(target) is None:
         check_erased_key(tables, target, key, now)
-    events = list(ensure_log(tables, target, now, actor))  # First, since it may refuse.
+    events: list[Event] = list(ensure_log(tables, target, now, actor))  # First, since it may refuse.
     tables.workflows.create()
     return events
 
