@@ -83,7 +83,6 @@ _SLEEP: Final = "agent.sleep"
 _WAITS: Final = frozenset({_RECEIVE, _SLEEP, "run.result", "ask"})
 _COUNTED: Final = frozenset({_RECEIVE, _SLEEP, "agent.now", "agent.random_id", "agent.read"})
 """Equal calls of these have different outcomes, and only their order says which one is whose."""
-_STEP_NAME_BYTES: Final = 200
 
 logger = logging.getLogger(__name__)
 
@@ -281,7 +280,7 @@ class Execution(Run):
             digest = digest_of([kind, text.decode()])
             step = f"{digest}:{scope.counts.next(digest)}"
         elif scope.attempt == self._attempts[scope.inside]:
-            step = self._output_name(scope.inside)
+            step = scope.inside.removeprefix(f"{self.name}:")
         else:
             return  # A thread or task has outlived its attempt.
         self._output.add(workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text))
@@ -553,13 +552,8 @@ class Execution(Run):
         earlier = self._attempts.get(scope.inside, assumed)
         scope.attempt = self._attempts[scope.inside] = earlier + 1
         if earlier:
-            kind, name = workflow_pb2.OUTPUT_KIND_RESET, self._output_name(scope.inside)
+            kind, name = workflow_pb2.OUTPUT_KIND_RESET, scope.inside.removeprefix(f"{self.name}:")
             self._output.add(workflow_pb2.OutputEvent(kind=kind, step=name, attempt=scope.attempt))
-
-    def _output_name(self, step: str) -> str:
-        """Return the name of a step in the output. That of a step with `once_per` can be any text."""
-        name = step.removeprefix(f"{self.name}:")
-        return name if name.isprintable() and len(name.encode()) <= _STEP_NAME_BYTES else digest_of(name)
 
     # The life of the execution
 

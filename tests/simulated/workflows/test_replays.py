@@ -132,21 +132,6 @@ async def test_a_write_to_another_agent_outside_steps_is_warned_about(cluster, c
     assert "workflow meddling reads or writes another agent" in caplog.text
 
 
-async def fetch():
-    await tallystick.emit("fetching")
-
-
-@tallystick.workflow
-async def fetching(agent):
-    await agent.step("fetch " + "x" * 200, fetch)
-
-
-@simulated()
-async def test_a_step_with_a_long_name_can_emit(cluster, client):
-    async with client.worker(fetching):
-        assert await output_of(await client.agent("a").start(fetching)) == [("value", "fetching"), ("end", "done")]
-
-
 KEY = "AKIA" + "IOSFODNN7EXAMPLE"
 
 
