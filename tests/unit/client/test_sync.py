@@ -30,6 +30,8 @@ ROOT = Path(__file__).resolve().parents[3]
 TWINS: list[tuple[type[object], type[object]]] = [
     (tallystick.Client, sync.SyncClient),
     (tallystick.Agent, sync.SyncAgent),
+    (tallystick.RunHandle, sync.SyncRunHandle),
+    (tallystick.Worker, sync.SyncWorker),
     (tallystick.Members, sync.SyncMembers),
     (tallystick.AppendStream, sync.SyncAppendStream),
     (tallystick.PendingAppend, sync.SyncPendingAppend),
@@ -118,6 +120,7 @@ def function_of(member: object) -> Callable[..., object]:
 def returned(function: Callable[..., object]) -> object:
     """The type that it returns. (`get_type_hints` would read the parameters too, some of which are recursive.)"""
     late = {"Context": tallystick.Context, "StoredContext": tallystick.contexts.StoredContext}
+    late["Client"] = tallystick.Client
     alone = SimpleNamespace(__annotations__={"return": function.__annotations__["return"]})
     return get_type_hints(alone, {**vars(inspect.getmodule(function)), **late})["return"]
 
@@ -148,7 +151,11 @@ def test_signatures_match(original: type[object], twin: type[object]) -> None:
             assert get_origin(returns) is SyncIterator
             assert get_args(returns)[0] == get_args(expected)[0]
         else:
-            assert returns == vars(sync).get(f"Sync{getattr(expected, '__name__', '')}", expected)
+            name_of_twin = f"Sync{getattr(expected, '__name__', '')}"
+            if name_of_twin in vars(sync) and get_args(expected):
+                assert returns == vars(sync)[name_of_twin][get_args(expected)]
+            else:
+                assert returns == vars(sync).get(name_of_twin, expected)
 
 
 def test_connect_has_the_same_parameters() -> None:
