@@ -10,11 +10,18 @@ from tallystick_node.core.workflows import runs
 from tallystick_node.core.workflows.records import RunStatus, WaitKind
 from tallystick_node.storage.state import workflows as stored
 from tests.mutants.guard import Guard, replaced, run_plan
+from tests.programs.histories import run_seed
+from tests.programs.program import Statement
 from tests.seeds.seed import Plan
 
 _run = run_plan(lambda seed: Plan(seed, nodes=1, seconds=8.0, kinds=(), basic=True, workflows=True))
 _Rows = stored.SqlWorkflowTables
 _save_run, _save_message, _add, _wake = _Rows.save_run, _Rows.save_message, Output.add, runs.wake
+
+
+def _run_cancelled(seed: int) -> str | None:
+    failure = run_seed(seed, ["workflow_cancelled"], (Statement(1, "plain"), Statement(2, "keyed")), has_node=True)
+    return None if failure is None else failure.problem
 
 
 def _cancel_ended_runs_too():
@@ -39,7 +46,9 @@ def _save_without_timer(rows, run):
 
 
 def _save_without_delay(rows, run):
-    _save_run(rows, run._replace(ready_unix_ms=min(1, run.ready_unix_ms)) if run.has_timer and not run.has_turn else run)
+    _save_run(
+        rows, run._replace(ready_unix_ms=min(1, run.ready_unix_ms)) if run.has_timer and not run.has_turn else run
+    )
 
 
 def _add_no_reset(output, event):
@@ -56,6 +65,9 @@ async def _at_once(*_):
 
 
 GUARDS = (
+    Guard(
+        "workflow-cancel", replaced(Execution, "got_cancel", lambda *_: False), _run_cancelled, ("cancel",), seeds=(19,)
+    ),
     Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
     Guard(
         "workflow-fence",
@@ -69,5 +81,5 @@ GUARDS = (
     Guard("workflow-lost-timer", replaced(_Rows, "save_run", _save_without_timer), _run, ("workflow progress",)),
     Guard("workflow-early-start", replaced(_Rows, "save_run", _save_without_delay), _run, ("workflow timers",)),
     Guard("workflow-early-sleep", replaced(Execution, "_sleep_until", _at_once), _run, ("workflow timers",)),
-    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(3,)),
+    Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(5, 3)),
 )

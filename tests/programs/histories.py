@@ -223,6 +223,7 @@ class _Histories:
                 if error is None and cleanups:
                     raise Broken("cancel: one execution has cleaned up, and a later one has ended the run as done")
                 if error is None:
+                    self._world.calls.pop(CLEANUP, None)  # Its process was killed before the call had any effect.
                     await check(self._program, self._world, await _states(client, self._world))
                 elif not (beside and isinstance(error, RunCancelled)):
                     raise Broken(f"error: the run raised {error!r}")
