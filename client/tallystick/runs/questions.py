@@ -274,6 +274,14 @@ class Questions:
                     count += 1
         return count
 
+    async def withdraw_of_other_run(self, question: Question) -> None:
+        """End the question that an earlier run has left behind with the id of this one, if there is one."""
+        log = self._agent(question_log(question.agent, question.id))
+        with suppress(NotFound):
+            stored, _ = await self._read(log, question.id)
+            if stored.run not in ("", question.run):
+                await log.delete()
+
     async def withdraw_one(self, agent: str, question_id: str, idempotency_key: str | None) -> None:
         """End the question with an id. See `Client.withdraw`."""
         if idempotency_key:  # The nodes remember the keys of deletions, also if the log is gone or has begun again.

@@ -222,8 +222,8 @@ class Run:
                 return call.result
             async with self.outcomes.making(call, is_poll=timeout_s == 0):
                 asked = self._question(call.name, value, response_schema)
-                if question_id is not None:  # It outlives the run.
-                    asked = replace(asked, id=question_id, run="")
+                if question_id is not None:
+                    asked = self._named(asked, question_id)
                 return await self.outcomes.keep(call, await self._answer(call, asked, timeout_s))
 
     def used_outside_steps(self) -> None:
@@ -366,7 +366,11 @@ class Run:
             self._question_id(name), agent, branch, self.name, value, response_schema, self._environment.unix_ms()
         )
 
-    # A workflow does the next four in its own way.
+    # A workflow does the next five in its own way.
+
+    def _named(self, question: Question, question_id: str) -> Question:
+        """Return the question with an id that the code has chosen. It outlives the run."""
+        return replace(question, id=question_id, run="")
 
     def _question_id(self, name: str) -> str:
         return digest_of([*self.agent[1:], name])[:_ID_CHARS]

@@ -182,6 +182,7 @@ class Execution(Run):
         self._scope = Scope(self)
         self._tasks = Code(self)
         self._overtaken: dict[str, WeakSet[object]] = {}
+        self._has_named_questions = False
         self._is_kept_awake = False
         self._is_replaying = True
         self._wants_cancel = bool(stored.cancel)
@@ -515,6 +516,16 @@ class Execution(Run):
     def _saw_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...], *, is_done: bool) -> None:
         """The answer is kept, so every execution makes the same calls."""
 
+    async def ask(
+        self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None, question_id: str | None = None
+    ) -> JSON:
+        self._has_named_questions |= question_id is not None
+        return await super().ask(scope, value, response_schema, timeout_s, question_id)
+
+    def _named(self, question: Question, question_id: str) -> Question:
+        """It belongs to the run all the same, since models and loops reuse their ids."""
+        return replace(question, id=question_id)
+
     def _question_id(self, name: str) -> str:
         """The node withdraws the questions of a run that ends, and knows them by the first part."""
         return self._stored.token[:_QUESTION_ID_CHARS] + digest_of(name)[:_QUESTION_ID_CHARS]
@@ -523,6 +534,8 @@ class Execution(Run):
         wait = replace(await self._wait_of(call, timeout_s), question=question.id)
         notes, key = self.outcomes.notes, digest_of([question.id, self._stored.retries])
         if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
+            if self._has_named_questions:
+                await self._people.withdraw_of_other_run(question)
             with suppress(TimeoutError):
                 return await self._people.ask(question, 0)
             notes.add(ASKED, key, {})
@@ -638,6 +651,8 @@ class Execution(Run):
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
         await self._check_not_over()
+        if self._has_named_questions and status != workflow_pb2.RUN_STATUS_FAILED:  # The node withdraws the others.
+            await self._people.withdraw(self.agent[1], run=self.name)
         try:
             await self._store_end(status, result)
         except Refused as error:  # The result is too large, or names a payload that doesn't exist.

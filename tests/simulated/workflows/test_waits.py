@@ -185,6 +185,33 @@ async def test_an_answer_wakes_its_run_and_no_other_sees_it(cluster, client):
     assert [each async for each in client.questions()] == []
 
 
+@tallystick.workflow
+async def named_approval(agent, fails=False):
+    answer = await agent.ask("Refund?", id="call_0")
+    if fails:
+        raise OSError
+    return answer
+
+
+@pytest.mark.parametrize("end", ["done", "failed", "cancelled", "forced"])
+@simulated()
+async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluster, client, end):
+    agent = client.agent("a")
+    async with client.worker(named_approval):
+        first = await agent.start(named_approval, fails=end == "failed")
+        await has_status(first, "waiting")
+        if end in ("done", "failed"):
+            await client.answer("call_0", answer=True)
+        else:
+            await first.cancel(force=end == "forced")
+        await has_status(first, "cancelled" if end == "forced" else end)
+        assert [each async for each in client.questions()] == []
+        second = await agent.start(named_approval)
+        await has_status(second, "waiting")
+        await client.answer("call_0", answer=False)
+        assert await second.result() is False
+
+
 @simulated()
 async def test_a_withdrawn_question_fails_its_run_and_a_cancel_withdraws_it(cluster, client):
     async with client.worker(approval):

@@ -731,7 +731,8 @@ def _cancel_children(tables: Tables, now: int) -> list[Event]:
 
 def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: int, actor: str) -> list[Event]:
     rows, log = tables.workflows, tables.log(run.target)
-    if run.status is RunStatus.WAITING:
+    waits = rows.waits(run.number) if run.status is RunStatus.WAITING else ()
+    if waits:
         rows.save_waits(run, ())
     rows.save_run(
         run._replace(status=status, has_turn=False, ready_unix_ms=0, ended_unix_ms=now, last_seq=log.seq if log else 0)
@@ -739,7 +740,7 @@ def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: 
     _save_text(tables, run, Text.RESULT, result, now)
     events = _release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers.
-        events += _withdraw_questions(tables, run, now)
+        events += _withdraw_questions(tables, run, now, waits)
     wake(tables, run.namespace, Wait(WaitKind.RUN, str(run.number)), now)
     return events
 
@@ -753,11 +754,16 @@ def _release(tables: Tables, run: RunRecord, now: int, actor: str) -> list[Event
     return list(events)
 
 
-def _withdraw_questions(tables: Tables, run: RunRecord, now: int) -> list[Event]:
+def _withdraw_questions(tables: Tables, run: RunRecord, now: int, waits: Sequence[Wait] = ()) -> list[Event]:
+    """Delete the run's questions. One with an id of the code's choice is known only while the run waits for it."""
     if not run.started_unix_ms:
         return []
     prefix = _questions_prefix(run.agent) + run.token[:_QUESTION_TOKEN_CHARS]
-    logs = tables.agent_deletions.matching(run.namespace, prefix, "", "", limits.RUN_CALLS)
+    named = [each.name for each in waits if each.kind is WaitKind.QUESTION and not each.name.startswith(prefix)]
+    logs = [
+        *tables.agent_deletions.matching(run.namespace, prefix, "", "", limits.RUN_CALLS),
+        *filter(None, (tables.log(Target(run.namespace, name)) for name in named)),
+    ]
     return [event for log in logs for event in remove_agent(tables, DeleteAgent(now, log.target), log)]
 
 
