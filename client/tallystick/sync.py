@@ -1729,8 +1729,8 @@ class SyncAgent:
         Args:
             question: a text, or other JSON.
             id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
-                The question then ends with `Client.withdraw`, or with its agent. It outlives its run, also a cancelled
-                one, and a later run that uses the id gets its answer.
+                In a workflow, the question ends with the run. Otherwise it ends with `Client.withdraw` or with its
+                agent, and a later run that uses the id gets its answer.
             response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
             timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
                 timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.

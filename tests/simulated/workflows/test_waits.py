@@ -201,14 +201,14 @@ async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluste
         first = await agent.start(named_approval, fails=end == "failed")
         await has_status(first, "waiting")
         if end in ("done", "failed"):
-            await client.answer("call_0", answer=True)
+            await client.answer("call_0", value=True)
         else:
             await first.cancel(force=end == "forced")
         await has_status(first, "cancelled" if end == "forced" else end)
         assert [each async for each in client.questions()] == []
         second = await agent.start(named_approval)
         await has_status(second, "waiting")
-        await client.answer("call_0", answer=False)
+        await client.answer("call_0", value=False)
         assert await second.result() is False
 
 
