@@ -92,7 +92,7 @@ class WorkflowStore:
         with needs_upgraded_nodes("a workflow"):
             while True:
                 calls.check_open()
-                endpoint = calls.endpoints.for_any(calls.runtime.clock())
+                endpoint = calls.endpoints.for_leader(calls.runtime.clock())  # A follower applies a commit later.
                 stream = read_watch(calls, endpoint, lambda node: method(node.workflows), request, response_type)
                 try:
                     async with aclosing(stream) as responses:
