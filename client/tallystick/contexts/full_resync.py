@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 
 import pycrdt
 
+from tallystick.contexts.changes import Change, ChangeKind
 from tallystick.contexts.edit_changes import EditChanges, changes_of_updates, first_id, without_insertions
 from tallystick.contexts.epoch_move import EpochMove
 from tallystick.contexts.lib0 import Reader, read_state_vector
@@ -54,15 +55,20 @@ class FullResync:
     refused: tuple[Row, TallystickError] | None = None
     is_moved: bool = False
 
+    @property
+    def needs_history(self) -> bool:
+        """Whether `plan` needs the content of the store."""
+        return self.is_moved or bool(self.again_from)
+
     def must_move_first(self, state: ReplicaState, epoch: int) -> bool:
         """Return whether a document of this generation is of no use yet: nodes must first answer the pending edits."""
-        return epoch != state.epoch and len(state.outbox) > 0 and not (self.is_moved or self.again_from)
+        return epoch != state.epoch and len(state.outbox) > 0 and not self.needs_history
 
     def plan(self, state: ReplicaState, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
         """Decide on each pending edit, without changing anything.
 
         Args:
-            kept: the content of the store, if `is_moved`.
+            kept: the content of the store, if `needs_history`.
             content, epoch: the new document.
 
         Raises:
@@ -73,10 +79,10 @@ class FullResync:
         if self.refused is not None and epoch == state.epoch:
             return _after_refusal(state, *self.refused, content)
         if self.again_from:
-            return self._after_reuse(state, content, epoch)
+            return self._after_reuse(state, kept, content, epoch)
         return Replacement(state.outbox.made_id + 1)
 
-    def _after_reuse(self, state: ReplicaState, content: bytes, epoch: int) -> Replacement:
+    def _after_reuse(self, state: ReplicaState, kept: StoredReplica, content: bytes, epoch: int) -> Replacement:
         error = Conflict("a copy of this replica wrote with the same writer id", reason=Reason.WRITER_IN_USE)
         from_id = self.again_from if epoch == state.epoch else 0
         stay, rows = _split(state.outbox.rows, self.again_from)
@@ -84,6 +90,7 @@ class FullResync:
         edits = _pending(before, rows, roots)
         if not from_id:  # a generation began meanwhile, so the earlier edits can't stay as they are
             edits, stay = [*_only_described(before, stay, roots, error), *edits], []
+        _describe_as_made(edits, kept, roots, None if from_id else error)
         for edit in edits:
             if edit.row.id <= state.sent_id and not (from_id and _only_sets_keys(edit, roots)):
                 edit.error, edit.may_be_stored = error, True
@@ -136,11 +143,12 @@ def _after_move(state: ReplicaState, move: EpochMove, kept: StoredReplica, conte
         metadata={"epoch": str(epoch)},
     )
     roots, logged = state.roots(), {row.id for row in kept.rows}
-    lacking = {row_id for row in rows for row_id in range(row.first_id or row.id, row.id + 1)}
+    lacking = {row_id for row in rows for row_id in _ids(row)}
     before = content_with(kept.base, [row.update for row in kept.rows if not (row.is_local and row.id in lacking)])
     in_base = {row.id for row in kept.pending} - logged
     edits = _only_described(before, [row for row in rows if row.id in in_base], roots, error)
     edits += _pending(before, [row for row in rows if row.id not in in_base], roots)
+    _describe_as_made(edits, kept, roots, error)
     for edit in edits:
         refusal = move.refused.get(edit.row.id)
         if refusal is not None and refusal.may_be_stored:
@@ -164,6 +172,39 @@ def _only_described(content: bytes, rows: Sequence[Row], roots: Roots, error: Ta
     before = without_insertions(content, [row.update for row in rows]) if rows else b""
     edits = _pending(before, rows, roots)
     return [PendingEdit(edit.row, EditChanges((), edit.changes.changes), error, was_merged=True) for edit in edits]
+
+
+def _describe_as_made(
+    edits: Sequence[PendingEdit], kept: StoredReplica, roots: Roots, error: TallystickError | None
+) -> None:
+    """Give the edits the changes that their author saw, by replaying the store's log in its order.
+
+    Updates that arrived after an edit may repeat its deletions: a node that stored the edit sends them back. On top of
+    those updates the edit deletes nothing. A new generation may still have that content, so such an edit gets `error`.
+    """
+    ids = {row_id for edit in edits for row_id in _ids(edit.row)}
+    places = [place for place, row in enumerate(kept.rows) if row.id in ids]
+    if not places:
+        return
+    before = content_with(kept.base, [row.update for row in kept.rows[: places[0]]])
+    log = kept.rows[places[0] : places[-1] + 1]
+    found = changes_of_updates(before, [row.update for row in log], roots.types)
+    made = {row.id: each.changes if row.is_local else () for row, each in zip(log, found, strict=True)}
+    for edit in edits:
+        if all(row_id in made for row_id in _ids(edit.row)):
+            changes = tuple(change for row_id in _ids(edit.row) for change in made[row_id])
+            if _count_removed(changes) > _count_removed(edit.changes.changes):
+                edit.error = edit.error or error
+            edit.changes, edit.was_merged = replace(edit.changes, changes=changes), False
+
+
+def _ids(row: Row) -> range:
+    """Return the ids that a row of the outbox spans. It has the local edits among them."""
+    return range(row.first_id or row.id, row.id + 1)
+
+
+def _count_removed(changes: Iterable[Change]) -> int:
+    return sum(change.count or 1 for change in changes if change.kind in (ChangeKind.DELETE, ChangeKind.REMOVE))
 
 
 def _decide(edits: Sequence[PendingEdit], reapplier: Reapplier, otherwise: TallystickError) -> None:

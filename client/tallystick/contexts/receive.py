@@ -54,7 +54,7 @@ class UpdateReceiver:
         is_exchange, exchange = status.exchange is not None, status.exchange or FullResync()
         content, cursor = await self._read_whole()
         writer = await supply.fresh(read_state_vector(cursor.state_vector), is_needed=is_exchange)
-        kept = await state.history() if exchange.is_moved else StoredReplica()
+        kept = await state.history() if exchange.needs_history else StoredReplica()
         await state.idle()
         # No `await` from here on, so that no edit comes in between.
         if exchange.must_move_first(state, info.epoch):

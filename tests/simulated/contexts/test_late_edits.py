@@ -35,6 +35,12 @@ async def shrink(client: Client, how: str = "compact", times: int = 1) -> None:
         await getattr(client.stored_context("plan"), how)()
 
 
+async def add_learner(cluster: SimCluster, client: Client) -> None:
+    await cluster.add_node("d")
+    await client.members.add("d", client_endpoint=cluster.endpoint("d"), peer_endpoint=cluster.peer_endpoint("d"))
+    await cluster.sleep(3)
+
+
 async def content(client: Client) -> Any:
     return await client.stored_context("plan").to_json()
 
@@ -355,11 +361,7 @@ def test_a_learner_keeps_aside_what_only_it_holds(compactions: int, capsys: pyte
 def test_an_edit_that_a_node_keeps_aside_is_not_acknowledged_but_handed_back() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(nodes=["a"]) as office, office.context("plan") as theirs:
-            await cluster.add_node("d")
-            await office.members.add(
-                "d", client_endpoint=cluster.endpoint("d"), peer_endpoint=cluster.peer_endpoint("d")
-            )
-            await cluster.sleep(3)
+            await add_learner(cluster, office)
             async with cluster.connect(nodes=["d"], name="ann") as anns, anns.context("plan") as plan:
                 cluster.partition(["d", "ann"], ["a"])
                 await cluster.sleep(30)  # until the links have ended, and deliver nothing later
@@ -372,6 +374,38 @@ def test_an_edit_that_a_node_keeps_aside_is_not_acknowledged_but_handed_back() -
                 cluster.cut("ann", "a")  # which could convert the edit
                 (back,) = await handed_back(plan)
                 assert (back.changes[0].path, back.may_be_stored) == ("/m/only at d", True)
+
+    play(scenario)
+
+
+def test_a_removal_that_a_node_has_sent_back_is_handed_back_with_what_it_removed(tmp_path: Path) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with cluster.connect(nodes=["a"]) as office:
+            await add_learner(cluster, office)
+            async with cluster.connect(name="ann", nodes=["d"], actor="ann") as anns:
+                async with anns.context("plan", store=tmp_path / "plan") as plan:
+                    plan.list("tasks").extend(["old", "new"])
+                    plan.map("owners")["old"] = "ann"
+                    await plan.flush()
+                    cluster.partition(["d", "ann"], ["a"])
+                    await cluster.sleep(30)
+                    with plan.transaction():
+                        del plan.list("tasks")[0]
+                        del plan.map("owners")["old"]
+                    await plan.flush(ack="local")
+                async with anns.context("plan", store=tmp_path / "plan") as plan:
+                    await cluster.sleep(2)  # the node answers a new stream with all its deletions
+            await shrink(office, times=2)
+            async with (
+                cluster.connect(nodes=["a"], actor="ann") as later,
+                later.context("plan", store=tmp_path / "plan") as plan,
+            ):
+                (back,) = await handed_back(plan)
+            assert [(change.path, change.old) for change in back.changes] == [
+                ("/owners/old", "ann"),
+                ("/tasks/0", ["old"]),
+            ]
+            assert (await content(office))["tasks"] == ["old", "new"]
 
     play(scenario)
 
