@@ -18,3 +18,6 @@ SILENT_S: Final = 3.0
 
 LOG_BYTES: Final = 1 << 20
 """Size at which `node.log` is renamed to `node.log.old`, which replaces the one before."""
+
+DECLARED_HOLDERS: Final = 65_536
+"""Entries of the table of lease holders in `holders.lock`. The lease of a killed holder without one has to expire."""
