@@ -253,6 +253,11 @@ def to_time(time_unix_ms: int) -> datetime:
     return datetime.fromtimestamp(time_unix_ms / 1000, UTC)
 
 
+def clock(time: datetime) -> str:
+    """Return a time as ISO 8601 in UTC, with milliseconds."""
+    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def to_unix_ms(time: datetime) -> int:
     """Convert a datetime to milliseconds since 1970, rounded down.
 

@@ -21,7 +21,7 @@ import orjson
 
 from tallystick import Client, Conflict, Denied, Invalid, Reason, Revision
 from tallystick._folder.files import folder_from
-from tallystick._model.json import to_time
+from tallystick._model.json import clock, to_time
 from tallystick._util.printable import one_line, printable
 from tallystick.access import Caller
 from tallystick_node.access import limits
@@ -33,7 +33,7 @@ from tallystick_node.access.rules import ANYONE, CLUSTER_RIGHTS, FORMAT, Grant, 
 from tallystick_node.access.tokens import NewToken, make_token
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
-from tallystick_node.cli.output import clock, write_json
+from tallystick_node.cli.output import write_json
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.core.json_values import canonical_json, parse_json
 

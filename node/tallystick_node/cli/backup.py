@@ -18,6 +18,7 @@ import click
 
 from tallystick import Revision
 from tallystick._cluster.backup import stream_backup
+from tallystick._model.json import clock
 from tallystick._os.private_files import open_private
 from tallystick._os.system import sync_file
 from tallystick._util.printable import one_line
@@ -30,7 +31,7 @@ from tallystick_node.cli.backup_places import find_repository
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.key_options import key_options, with_store_keys
-from tallystick_node.cli.output import clock, size, write_json
+from tallystick_node.cli.output import size, write_json
 from tallystick_node.cli.storage_access import storage_exit_code
 from tallystick_node.cli.units import read_duration
 from tallystick_node.storage.encryption.errors import NoKeyError

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 
 from tallystick import LeaseChange, LeaseInfo
-from tallystick_node.cli import json_records
+from tallystick._model import json_records
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.output import cell, console, table, time_cell, write_json

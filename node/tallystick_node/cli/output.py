@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from tallystick._model.json import dumps
+from tallystick._model.json import clock, dumps
 from tallystick._util.printable import one_line
 from tallystick._util.printable import size as size
 from tallystick_node.cli.units import UNIT_SECONDS
@@ -84,11 +84,6 @@ def compact_json(value: object, limit: int | None = None) -> str:
 def pluralize(number: int, thing: str) -> str:
     """Return a number with a noun, such as "1 payload" or "2 payloads"."""
     return f"{number} {thing}" if number == 1 else f"{number} {thing}s"
-
-
-def clock(time: datetime) -> str:
-    """Return a time as ISO 8601 in UTC, with milliseconds."""
-    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def time_cell(time: datetime, style: str = "") -> Text:

@@ -13,9 +13,10 @@ import click
 import orjson
 
 from tallystick import PayloadInfo, PayloadProgress, PayloadRef
+from tallystick._model.json import clock
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
-from tallystick_node.cli.output import cell, clock, console, pluralize, size, table, time_cell, write_json
+from tallystick_node.cli.output import cell, console, pluralize, size, table, time_cell, write_json
 
 _COLUMNS = ("payload", "size", "chunks", "named", "touched", "by")
 _STDIO = Path("-")

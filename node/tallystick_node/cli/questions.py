@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import click
 
 from tallystick import JSON, Client, Invalid, Question
+from tallystick._model import json_records
 from tallystick._util.printable import one_line
 from tallystick.runs.questions import check_answer
-from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
 

@@ -10,10 +10,11 @@ import click
 from rich.text import Text
 
 from tallystick import RetainedLog, RetentionInfo, RetentionPlan, RetentionPolicy
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
-from tallystick_node.cli.output import cell, clock, console, pluralize, size, table, write_json
+from tallystick_node.cli.output import cell, console, pluralize, size, table, write_json
 from tallystick_node.cli.units import duration, read_duration, read_size
 
 F = TypeVar("F", bound=Callable[..., None])

@@ -6,7 +6,7 @@ import asyncio
 
 import click
 
-from tallystick_node.cli import json_records
+from tallystick._model import json_records
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import Group
 from tallystick_node.cli.output import cell, console, table, time_cell, write_json

@@ -13,11 +13,12 @@ from rich.console import Console
 from rich.text import Text
 
 from tallystick import JSON, Schema
+from tallystick._model import json_records
 from tallystick._util.printable import one_line, printable
 from tallystick.errors import TallystickError
 from tallystick.schemas import Compatibility, MigrationReport, SchemaCheck
 from tallystick.schemas.registry import AnySchema
-from tallystick_node.cli import json_records, python_objects
+from tallystick_node.cli import python_objects
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode, Group
 from tallystick_node.cli.json_input import read_json_file

@@ -8,12 +8,13 @@ from collections.abc import Sequence
 import click
 
 from tallystick import TeamCheckpoint, Transacted
+from tallystick._model import json_records
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
-from tallystick_node.cli import json_records
 from tallystick_node.cli.confirm import YES, confirm
 from tallystick_node.cli.connection import MAIN, Connection, complete_agent, connection_options, upcasters_option
 from tallystick_node.cli.errors import Group
-from tallystick_node.cli.output import cell, clock, console, table, time_cell, write_json
+from tallystick_node.cli.output import cell, console, table, time_cell, write_json
 
 _CUTS = ("cut", "agents", "of", "actor", "taken", "revision")
 _MEMBERS = ("agent", "branch", "seq", "state")

@@ -10,8 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from tallystick import CheckpointDeletedEvent, Compacted, RetentionPolicy, Revision, ops
+from tallystick._model import json_records
 from tallystick.testing import SimCluster
-from tallystick_node.cli import json_records, main
+from tallystick_node.cli import main
 from tallystick_node.cli.agent.checkpoints import set_pin
 from tallystick_node.cli.agent.log import _line, show_log
 from tallystick_node.cli.connection import Connection

@@ -11,8 +11,8 @@ import click
 from rich.text import Text
 
 import tallystick
+from tallystick._model import json_records
 from tallystick._model.overview import Activity, AgentSummary
-from tallystick_node.cli import json_records
 from tallystick_node.cli.agent.states import list_states, part_options, parts
 from tallystick_node.cli.agent.steps import shortened
 from tallystick_node.cli.connection import Connection, connection_options

@@ -11,11 +11,12 @@ import click
 from rich.text import Text
 
 import tallystick
-from tallystick import Compacted, DecidedMutation, MutationEvent
+from tallystick import Compacted, DecidedMutation, MutationEvent, Operation, OperationKind, PinnedEvent, RetentionEvent
+from tallystick._model import json_records
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
-from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
-from tallystick_node.cli.output import clock, console, write_json
+from tallystick_node.cli.output import compact_json, console, write_json
 
 
 @click.command()
@@ -107,12 +108,12 @@ def _line(event: tallystick.Event) -> Text:
         text = f"branch {event.branch} forked from {event.parent} at seq {event.fork_seq}  {clock(event.time)}"
         return Text(one_line(text), style="cyan")
     if isinstance(event, (tallystick.CompactedEvent, tallystick.PinnedEvent, tallystick.RetentionEvent)):
-        return Text(one_line(json_records.line(event)), style="cyan")
+        return Text(one_line(_retention_line(event)), style="cyan")
     return Text(f"deleted at seq {event.last_seq}  {clock(event.time)}", style="bold red")
 
 
 def _mutation_line(mutation: DecidedMutation) -> Text:
-    what = json_records.summary(mutation, limit=160)
+    what = _summary(mutation, limit=160)
     return Text.assemble(
         (f"{mutation.seq:>6} ", "bold"),
         (f"{clock(mutation.time)} ", "dim"),
@@ -121,3 +122,24 @@ def _mutation_line(mutation: DecidedMutation) -> Text:
         (one_line(f"{mutation.cause} ") if mutation.cause else "", "blue"),
         one_line(what),
     )
+
+
+def _summary(decided: DecidedMutation, limit: int) -> str:
+    """Describe a mutation on one line, such as `set /next 2; append /done 1`."""
+    texts = [] if decided.kind == "state" else [compact_json(decided.payload, limit)]
+    text = "; ".join([*texts, *(_words(operation, limit) for operation in decided.operations)])
+    return (text or "no change") if len(text) <= limit else text[: limit - 1] + "…"
+
+
+def _words(operation: Operation, limit: int) -> str:
+    value = "" if operation.kind is OperationKind.DELETE else " " + compact_json(operation.value, limit)
+    return f"{operation.kind} {operation.path or '(all)'}{value}"
+
+
+def _retention_line(event: json_records.Retained) -> str:
+    """Describe an event of retention on one line."""
+    if isinstance(event, RetentionEvent):
+        return f"retention set by {event.actor or '-'}  {clock(event.time)}"
+    if isinstance(event, PinnedEvent):
+        return f"checkpoint {event.name} {'pinned' if event.is_pinned else 'unpinned'}  {clock(event.time)}"
+    return f"{event.mutations} mutations up to seq {event.anchor_seq} removed by retention  {clock(event.time)}"

@@ -12,12 +12,13 @@ from rich.highlighter import JSONHighlighter
 from rich.text import Text
 
 from tallystick import Invalid, Snapshot, TallystickError
+from tallystick._model import json_records
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line, printable
 from tallystick.integrations._conversations import MESSAGES, Conversation, conversation_of
-from tallystick_node.cli import json_records
 from tallystick_node.cli.agent.states import Parts, part_options, parts
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
-from tallystick_node.cli.output import clock, console, indented_json, write_json
+from tallystick_node.cli.output import console, indented_json, write_json
 from tallystick_node.cli.units import parse_time
 
 if TYPE_CHECKING:  # importing them would load the whole client, also for `--help`

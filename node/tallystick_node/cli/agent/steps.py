@@ -13,11 +13,11 @@ from rich.table import Table
 from rich.text import Text
 
 from tallystick import Step, StepStatus
+from tallystick._model import json_records
 from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, readable_name, run_step_of
 from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
 from tallystick.runs.step_values import SETTLED, StepError
-from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json

@@ -10,12 +10,13 @@ from typing import Final
 import click
 from rich.text import Text
 
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
 from tallystick.contexts import Edit, StoredContext
 from tallystick_node.cli.connection import Connection, complete_agent, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, LIMIT, NAME, At, parse_at
-from tallystick_node.cli.output import cell, clock, compact_json, console, size, table, time_cell, write_json
+from tallystick_node.cli.output import cell, compact_json, console, size, table, time_cell, write_json
 
 _VALUE_CHARS: Final = 60
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import orjson
 
 from tallystick import ContextInfo
-from tallystick._model.json import to_time
+from tallystick._model.json import clock, to_time
+from tallystick._model.json_records import Record, fields
 from tallystick.contexts import (
     BlameLine,
     ClaimInfo,
@@ -18,8 +19,6 @@ from tallystick.contexts import (
     Verified,
     Version,
 )
-from tallystick_node.cli.json_records import Record, fields
-from tallystick_node.cli.output import clock
 
 
 def info(info: ContextInfo) -> Record:

@@ -9,13 +9,13 @@ from typing import Final
 
 import click
 
+from tallystick._model.json_records import fields
 from tallystick._util.printable import printable
 from tallystick.contexts import LateEdit, Verified
 from tallystick_node.cli.connection import Connection, connection_options
 from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, NAME, complete_context
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.json_records import fields
 from tallystick_node.cli.output import cell, console, size, table, write_json
 
 _DIGEST_CHARS: Final = 16

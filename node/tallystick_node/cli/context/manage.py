@@ -12,6 +12,7 @@ import orjson
 from rich.text import Text
 
 from tallystick import JSON, ContextInfo
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
 from tallystick.contexts import ContextMeasure
 from tallystick_node.cli.confirm import YES, confirm
@@ -20,7 +21,7 @@ from tallystick_node.cli.context import json_records
 from tallystick_node.cli.context.arguments import ACTOR, LIMIT, NAME
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json_file
-from tallystick_node.cli.output import cell, clock, compact_json, console, size, table, time_cell, write_json
+from tallystick_node.cli.output import cell, compact_json, console, size, table, time_cell, write_json
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _SCHEMA_CHARS: Final = 1000

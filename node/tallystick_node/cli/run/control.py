@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from tallystick import JSON, Denied, RunInfo, RunStatus, Undecided
+from tallystick._model import json_records
 from tallystick._util.printable import one_line, printable
-from tallystick_node.cli import json_records
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_value

@@ -11,13 +11,14 @@ import click
 from rich.text import Text
 
 from tallystick import NotFound, RunInfo, RunStatus, Step
+from tallystick._model import json_records
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
-from tallystick_node.cli import json_records
 from tallystick_node.cli.agent.steps import step_table
 from tallystick_node.cli.connection import AGENT, Connection, complete_agent, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.output import cell, clock, compact_json, console, table, time_cell, write_json
+from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
 
 if TYPE_CHECKING:
     from tallystick import Agent

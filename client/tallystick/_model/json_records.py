@@ -1,4 +1,4 @@
-"""Converts the client's values to JSON records, with the field names of the protocol, and to short lines of text."""
+"""Converts the client's values to the JSON records of the command line and of the HTTP API."""
 
 from __future__ import annotations
 
@@ -6,44 +6,46 @@ import dataclasses
 from collections.abc import Mapping
 from datetime import datetime
 from enum import Enum
-from typing import Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from tallystick import (
-    AgentInfo,
+from tallystick._model.events import (
     BranchDeletedEvent,
-    BranchInfo,
-    Checkpoint,
     CheckpointDeletedEvent,
     CheckpointEvent,
     CompactedEvent,
     ContextEvent,
-    DecidedMutation,
     DeletedEvent,
     Event,
     ForkedEvent,
     LeaseEvent,
-    LeaseInfo,
     MutationEvent,
-    Observed,
-    Operation,
-    OperationKind,
     PinnedEvent,
-    Question,
     RetentionEvent,
-    Revision,
-    RunInfo,
-    ScheduleInfo,
-    Schema,
     SchemaEvent,
-    Snapshot,
-    Step,
-    TeamCheckpoint,
     TeamCheckpointDeletedEvent,
     TeamCheckpointEvent,
 )
-from tallystick._model.json import to_time
+from tallystick._model.json import clock, to_time
+from tallystick._model.log import OperationKind, Revision
 from tallystick._model.schemas import Subject
-from tallystick_node.cli.output import clock, compact_json
+
+if TYPE_CHECKING:
+    from tallystick import (
+        AgentInfo,
+        BranchInfo,
+        Checkpoint,
+        DecidedMutation,
+        LeaseInfo,
+        Observed,
+        Operation,
+        Question,
+        RunInfo,
+        ScheduleInfo,
+        Schema,
+        Snapshot,
+        Step,
+        TeamCheckpoint,
+    )
 
 Record = dict[str, object]
 
@@ -200,18 +202,6 @@ def schedule(info: ScheduleInfo) -> Record:
     return {**fields(info), "last_run": info.last_run or None}
 
 
-def summary(decided: DecidedMutation, limit: int) -> str:
-    """Describe a mutation on one line, such as `set /next 2; append /done 1`."""
-    texts = [] if decided.kind == "state" else [compact_json(decided.payload, limit)]
-    text = "; ".join([*texts, *(_words(operation, limit) for operation in decided.operations)])
-    return (text or "no change") if len(text) <= limit else text[: limit - 1] + "…"
-
-
-def _words(operation: Operation, limit: int) -> str:
-    value = "" if operation.kind is OperationKind.DELETE else " " + compact_json(operation.value, limit)
-    return f"{operation.kind} {operation.path or '(all)'}{value}"
-
-
 def _operation(operation: Operation) -> Record:
     made: Record = {"kind": str(operation.kind), "path": operation.path}
     return made if operation.kind is OperationKind.DELETE else {**made, "value": operation.value}
@@ -257,12 +247,3 @@ def record(event: Retained) -> dict[str, object]:
     if isinstance(event, PinnedEvent):
         return {"type": "pinned", **fields(event, name="checkpoint")}
     return {"type": "compacted", **fields(event, state_digest=None)}
-
-
-def line(event: Retained) -> str:
-    """Describe an event of retention on one line."""
-    if isinstance(event, RetentionEvent):
-        return f"retention set by {event.actor or '-'}  {clock(event.time)}"
-    if isinstance(event, PinnedEvent):
-        return f"checkpoint {event.name} {'pinned' if event.is_pinned else 'unpinned'}  {clock(event.time)}"
-    return f"{event.mutations} mutations up to seq {event.anchor_seq} removed by retention  {clock(event.time)}"
