@@ -8,7 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
-from tallystick._cluster.listings import list_agents, list_leases, list_namespaces
+from tallystick._cluster.listings import list_agents, list_leases, list_namespaces, list_newest_agents
 from tallystick._cluster.members import Members
 from tallystick._cluster.status import read_any_status, read_status, read_statuses
 from tallystick._encryption.store_keys import StoreKeys, store_keys_of
@@ -377,10 +377,28 @@ class Client:
         *,
         prefix: str = "",
         after: str = "",
+        newest_first: bool = False,
+        before: Revision | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[AgentInfo, None]:
-        """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page."""
+        """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page.
+
+        Example:
+            last_chat = await anext(client.agents(prefix="chat/ann/", newest_first=True), None)
+
+        Args:
+            newest_first: begin with the agent that was written last. A node looks at all agents with the prefix for
+                each page. An agent that is written during the listing moves to the front, so it may be left out.
+            before: with `newest_first`, continue behind the agent that has this `revision`.
+
+        Raises:
+            Invalid: `after` is given with `newest_first`, or `before` without it.
+        """
+        if after if newest_first else before is not None:
+            raise Invalid("with newest_first use before, and without it use after", metadata={"field": "newest_first"})
+        if newest_first:
+            return list_newest_agents(self._paged(consistency, timeout_s), self._namespace, prefix, before)
         return list_agents(self._calls, self._namespace, prefix, consistency or self._consistency, timeout_s, after)
 
     def states(

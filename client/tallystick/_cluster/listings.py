@@ -9,12 +9,14 @@ from typing import Final
 from tallystick._model import convert
 from tallystick._model.json import check_text
 from tallystick._model.listings import PAUSES, QUESTIONS, AgentInfo, LeaseInfo
-from tallystick._model.log import Consistency
+from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.paged_read import PagedRead
+from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import lease_pb2, state_pb2
 
 _PAGE: Final = 500
+_FIRST_PAGE: Final = 128  # Most readers of the newest agents stop early.
 
 
 async def list_agents(
@@ -29,6 +31,30 @@ async def list_agents(
             for message in page.agents:
                 if is_listed(message.agent.agent, prefix):
                     yield convert.agent_info(message)
+
+
+async def list_newest_agents(
+    read: PagedRead, namespace: str, prefix: str, before: Revision | None
+) -> AsyncGenerator[AgentInfo, None]:
+    """Yield the same agents as `list_agents`, those that were written last first."""
+    check_text(prefix=prefix)
+    request = state_pb2.ListAgentsRequest(namespace=namespace, prefix=prefix, newest_first=True, limit=_FIRST_PAGE)
+    if before is not None:
+        request.before.CopyFrom(convert.revision_message(before))
+    while True:
+        page = await read.send(lambda node: node.state.ListAgents, request)
+        if not page.is_newest_first:
+            raise Unavailable(
+                "newest_first works only once all nodes are upgraded to the version of this client",
+                reason=Reason.BEHIND,
+            )
+        for message in page.agents:
+            if is_listed(message.agent.agent, prefix):
+                yield convert.agent_info(message)
+        if not (page.more and page.agents):
+            return
+        request.before.CopyFrom(page.agents[-1].revision)
+        request.limit = _PAGE
 
 
 async def agent_pages(

@@ -46,6 +46,16 @@ async def watch(
     calls: Calls, request: state_pb2.WatchRequest, after: Revision | None, timeout_s: float | None
 ) -> AsyncGenerator[Event, None]:
     """Yield events until the watch is closed or refused. `request` has no cursor yet."""
+    async with aclosing(watch_with_progress(calls, request, after, timeout_s)) as items:
+        async for item in items:
+            if not isinstance(item, Revision):
+                yield item
+
+
+async def watch_with_progress(
+    calls: Calls, request: state_pb2.WatchRequest, after: Revision | None, timeout_s: float | None
+) -> AsyncGenerator[Event | Revision, None]:
+    """Yield events, and between them each revision up to which a node has sent all that match."""
     # The starting point is fixed before the first stream, so that no event is missed if that stream fails.
     cursor = Cursor(after if after is not None else await current_revision(calls, request.namespace))
     retry: Retry | None = None
@@ -75,6 +85,7 @@ async def watch(
                             yield event
                     if response.HasField("cursor"):
                         cursor.moves_to(convert.revision(response.cursor))
+                        yield cursor.after
         except AttemptError as attempt:
             calls.failed(endpoint, attempt.failure)
             if retry is None:

@@ -912,6 +912,7 @@ class WatchRequest(_message.Message):
     AGENT_PREFIX_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    REPORT_AT_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent: _builtins.str
     agent_prefix: _builtins.str
@@ -923,6 +924,10 @@ class WatchRequest(_message.Message):
     def owner(self) -> _common_pb2.Owner:
         """of `agent`"""
 
+    @_builtins.property
+    def report_at(self) -> _common_pb2.Revision:
+        """Send a cursor as soon as the watch has passed this revision, and not only after some seconds without an event."""
+
     def __init__(
         self,
         *,
@@ -931,17 +936,22 @@ class WatchRequest(_message.Message):
         agent_prefix: _builtins.str = ...,
         after: _common_pb2.Revision | None = ...,
         owner: _common_pb2.Owner | None = ...,
+        report_at: _common_pb2.Revision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "owner", b"owner"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "_report_at", b"_report_at", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "owner", b"owner", "report_at", b"report_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "namespace", b"namespace", "owner", b"owner"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "_report_at", b"_report_at", "after", b"after", "agent", b"agent", "agent_prefix", b"agent_prefix", "filter", b"filter", "namespace", b"namespace", "owner", b"owner", "report_at", b"report_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
     _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015
+    _WhichOneofReturnType__report_at: _TypeAlias = _typing.Literal["report_at"]  # noqa: Y015
+    _WhichOneofArgType__report_at: _TypeAlias = _typing.Literal["_report_at", b"_report_at"]  # noqa: Y015
     _WhichOneofReturnType_filter: _TypeAlias = _typing.Literal["agent", "agent_prefix"]  # noqa: Y015
     _WhichOneofArgType_filter: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__after) -> _WhichOneofReturnType__after | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__report_at) -> _WhichOneofReturnType__report_at | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_filter) -> _WhichOneofReturnType_filter | None: ...
 
@@ -1309,14 +1319,22 @@ class ListAgentsRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     after: _builtins.str
     """last agent name of the previous page"""
     limit: _builtins.int
     """0 means 100; at most 1000"""
+    newest_first: _builtins.bool
+    """order by the newest event instead of by name; `after` must be empty"""
     @_builtins.property
     def options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def before(self) -> _common_pb2.Revision:
+        """with `newest_first`: the revision of the last agent of the previous page"""
+
     def __init__(
         self,
         *,
@@ -1325,10 +1343,12 @@ class ListAgentsRequest(_message.Message):
         prefix: _builtins.str = ...,
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
+        newest_first: _builtins.bool = ...,
+        before: _common_pb2.Revision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit", "namespace", b"namespace", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "limit", b"limit", "namespace", b"namespace", "newest_first", b"newest_first", "options", b"options", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1397,7 +1417,10 @@ class ListAgentsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     AGENTS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    IS_NEWEST_FIRST_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
+    is_newest_first: _builtins.bool
+    """older nodes ignore `newest_first`, and leave this false"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1408,10 +1431,11 @@ class ListAgentsResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         agents: _abc.Iterable[Global___AgentInfo] | None = ...,
         more: _builtins.bool = ...,
+        is_newest_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "header", b"header", "more", b"more"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "header", b"header", "is_newest_first", b"is_newest_first", "more", b"more"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

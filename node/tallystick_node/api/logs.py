@@ -384,14 +384,26 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
             check_name("prefix", request.prefix)
         await self._log.ready(read_options(request.options, context))
         narrow = self._visible.agents(partial(calls.permissions, context), request.namespace, request.prefix)
-        read = partial(self._reads.agents, request.namespace, request.prefix, request.after)
-        page = await visible_page(self._log, request.prefix, request.after, request.limit, narrow, read)
+        if request.newest_first:
+            page = await self._newest_agents(request, narrow)
+        else:
+            read = partial(self._reads.agents, request.namespace, request.prefix, request.after)
+            page = await visible_page(self._log, request.prefix, request.after, request.limit, narrow, read)
         listed = self._log.read_or_stop(lambda: [self._agent_info(log) for log in page.items])
         if request.prefix.startswith(QUESTIONS):  # so that the client can name the owner when it reads them
             for info, log in zip(listed, page.items, strict=True):
                 if asker := self._visible.known_asker(log.target.agent):
                     info.agent.owner.agent = asker
-        return state_pb2.ListAgentsResponse(header=self._headers.make(), agents=listed, more=page.more)
+        return state_pb2.ListAgentsResponse(
+            header=self._headers.make(), agents=listed, more=page.more, is_newest_first=request.newest_first
+        )
+
+    async def _newest_agents(self, request: state_pb2.ListAgentsRequest, narrow: visible.Narrow) -> Page[LogRecord]:
+        if request.after:
+            raise Invalid("after is for the order by name; use before with newest_first", metadata={"field": "after"})
+        before = position_of(request.before) if request.HasField("before") else None
+        read = partial(self._reads.newest_agents, request.namespace, before)
+        return await visible.newest_page(self._log, request.prefix, request.limit, narrow, read)
 
     def _agent_info(self, log: LogRecord) -> state_pb2.AgentInfo:
         lease, anchor = self._reads.leases.lease(log.target), self._reads.retention.anchor(log)
@@ -422,9 +434,11 @@ class StateServicer(calls.StoreServicer, state_pb2_grpc.StateServiceServicer):
         if agent is None:  # the watch has the events that the caller may read when they are sent
             rights = partial(calls.permissions, context)
             watched = replace(watched, visible=partial(self._visible.events, rights, request.namespace, prefix or ""))
-        if after is not None:
-            await self._log.reach(after, timeout_s)
-        async with contextlib.aclosing(self._feed.watch(watched, after)) as batches:
+        report_at = position_of(request.report_at) if request.HasField("report_at") else None
+        for position in (after, report_at):
+            if position is not None:
+                await self._log.reach(position, timeout_s)
+        async with contextlib.aclosing(self._feed.watch(watched, after, report_at)) as batches:
             try:
                 async for batch in batches:
                     events = watch_events.event_messages(batch.events, version)

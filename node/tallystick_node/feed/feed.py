@@ -180,8 +180,10 @@ class Feed:
         """Drop the events in memory. Watchers that lack some read them from the database, which has no erased ones."""
         self._ring.clear()
 
-    def watch(self, wanted: EventFilter, after: int | None = None) -> AsyncGenerator[Batch, None]:
-        """Yield matching events after a position, or from now on.
+    def watch(
+        self, wanted: EventFilter, after: int | None = None, report_at: int | None = None
+    ) -> AsyncGenerator[Batch, None]:
+        """Yield matching events after a position, or from now on, and a batch as soon as `report_at` is passed.
 
         Ends only with an error, or when the caller closes it (`contextlib.aclosing`). All errors are raised while
         iterating.
@@ -193,14 +195,14 @@ class Feed:
             Overloaded: there are too many watches.
             Unavailable: `STOPPING`, the feed was closed.
         """
-        return self._watch(wanted, self._ring.head if after is None else after)
+        return self._watch(wanted, self._ring.head if after is None else after, report_at)
 
     def close(self) -> None:
         """End all watches."""
         self._closed = True
         self._waiters.wake_all()
 
-    async def _watch(self, wanted: EventFilter, cursor: int) -> AsyncGenerator[Batch, None]:
+    async def _watch(self, wanted: EventFilter, cursor: int, report_at: int | None) -> AsyncGenerator[Batch, None]:
         self._check_cursor(cursor)
         self._subscribers += 1
         try:
@@ -213,6 +215,8 @@ class Feed:
                 if not caught_up:
                     # A long replay, or a reader that never has to wait, must not block the event loop.
                     await asyncio.sleep(0)
+                if report_at is not None and cursor >= report_at:
+                    report_at, report_s = None, now_s()
                 if events or cursor - reported >= MARK_AFTER_EVENTS or now_s() >= report_s:
                     yield Batch(events, cursor)
                     reported, report_s = cursor, now_s() + self._progress_s

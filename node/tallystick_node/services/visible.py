@@ -30,7 +30,7 @@ from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.retention import RetentionEvent
 from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
-from tallystick_node.core.types import Target
+from tallystick_node.core.types import LogRecord, Target
 from tallystick_node.encoding.mutations import decode_mutation
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
 from tallystick_node.storage.pages import NameRange, Page, take_page
@@ -75,6 +75,31 @@ async def visible_page(
         if count % RANGES_AT_ONCE == 0:
             await asyncio.sleep(0)
     return Page(items, more=False)
+
+
+async def newest_page(
+    log: ReplicatedLog,
+    prefix: str,
+    limit: int,
+    narrow: Narrow,
+    read: Callable[[NameRange, int], tuple[list[LogRecord], str]],
+) -> Page[LogRecord]:
+    """Return the visible logs with a name prefix that were written last.
+
+    It looks at all of them, since an index by time would make every write slower.
+
+    Args:
+        read: returns the newest logs of the first part of a range, and the name at which that part ends.
+    """
+    limit = page_items("limit", limit)
+    rest, newest = NameRange.with_prefix(prefix), list[LogRecord]()
+    while not rest.is_empty:
+        part = log.read_or_stop(partial(narrow, rest))
+        found, end = ([], part.end) if part.is_empty else log.read_or_stop(partial(read, part, limit + 1))
+        newest = sorted((*newest, *found), key=lambda each: -each.position)[: limit + 1]
+        rest = rest.cut(first=end)
+        await asyncio.sleep(0)
+    return Page(newest[:limit], more=len(newest) > limit)
 
 
 def namespaces(rights: Rights) -> Narrow:

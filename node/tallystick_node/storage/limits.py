@@ -88,6 +88,9 @@ OVERVIEW_BATCHES: Final = 600
 OVERVIEW_GAP_EVENTS: Final = 200_000
 """With more events since the last overview, all agents are looked at again instead."""
 
+AGENTS_SORTED_AT_ONCE: Final = 10_000
+"""Agents that a node looks at for a listing with the newest first, before it serves other calls."""
+
 RUNS_COUNTED_AT_ONCE: Final = 10_000
 """Runs that a node counts for its metrics before it serves other calls."""
 

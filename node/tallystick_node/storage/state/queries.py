@@ -25,6 +25,7 @@ from tallystick_node.core.state_machine import Event
 from tallystick_node.core.types import MAIN, LogRecord, Target
 from tallystick_node.storage import limits as storage_limits
 from tallystick_node.storage.errors import DatabaseDamagedError
+from tallystick_node.storage.limits import AGENTS_SORTED_AT_ONCE
 from tallystick_node.storage.pages import ALL_NAMES, NameRange, Page, take_page
 from tallystick_node.storage.sqlite import MAX_INTEGER, Row, SqliteConnection
 from tallystick_node.storage.state.activities import ActivityQueries
@@ -386,6 +387,25 @@ class StateQueries:
         """Return the `main` logs of the agents whose names start with `prefix` and sort after `after`, by name."""
         rows = self._agent_rows(LOG_SELECT, namespace, within.cut(*NameRange.with_prefix(prefix)), after, limit + 1)
         return Page([log_of(self._sql, row).record for row in rows[:limit]], len(rows) > limit)
+
+    def newest_agents(
+        self, namespace: str, before: int | None, names: NameRange, limit: int
+    ) -> tuple[list[LogRecord], str]:
+        """Look at the first agents of a range, and return the `main` logs that were written last before a position.
+
+        Also return the name at which the search has stopped.
+        """
+        within = "WHERE namespace = ? AND agent >= ? AND agent < ? AND branch = ?"
+        beyond = self._sql.row(
+            f"SELECT agent FROM logs {within} ORDER BY agent LIMIT 1 OFFSET ?",  # noqa: S608 - no value is in the text
+            (namespace, *names, MAIN, AGENTS_SORTED_AT_ONCE),
+        )
+        end = names.end if beyond is None else beyond[0]
+        rows = self._sql.rows(
+            f"{LOG_SELECT} {within} AND l.position < coalesce(?, l.position + 1) ORDER BY l.position DESC LIMIT ?",
+            (namespace, names.first, end, MAIN, before, limit),
+        )
+        return [log_of(self._sql, row).record for row in rows], end
 
     def _agent_rows(self, select: str, namespace: str, names: NameRange, after: str, limit: int) -> list[Row]:
         # One lower bound, since SQLite would search by one of two and scan up to the other.
