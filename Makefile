@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -52,6 +52,9 @@ test-long: setup   ## the long tests alone: searches over seeds, every byte chan
 
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
 	$(BIN)/python -m pytest -n0 tests/console
+
+test-http: setup   ## the HTTP API with curl, a browser, TypeScript and Schemathesis; needs curl, chromium and npm
+	$(BIN)/python -m pytest -n 2 --timeout 600 tests/http_clients
 
 console-picture: setup   ## docs/console.png; needs chromium
 	$(BIN)/python -m tests.console.picture
@@ -132,6 +135,9 @@ bench-libraries: $(LIBRARIES)/.installed   ## one agent with Tallystick, DBOS an
 
 bench-workflows: $(LIBRARIES)/.installed   ## workflows in turns with DBOS; needs postgresql; WRITE=1, QUICK=1, ONLY='start rate'
 	$(LIBRARIES)/bin/python -m tests.bench.workflows $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
+
+bench-http: setup   ## the HTTP API in turns with the Python client, and 1,000 streams; WRITE=1
+	$(BIN)/python -m tests.bench.http_api $(if $(WRITE),--write)
 
 chaos: setup   ## random faults under load for MINUTES, every answer judged
 	$(BIN)/python -m tests.chaos --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED)) $(if $(OUT),--out $(OUT))

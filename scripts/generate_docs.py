@@ -26,6 +26,7 @@ from tallystick import errors, workflows
 from tallystick._folder import limits as folder_limits
 from tallystick._rpc import call_limits
 from tallystick.errors import REASONS, TallystickError
+from tallystick.http import limits as http_limits
 from tallystick_node.access import limits as access_limits
 from tallystick_node.access.audit import limits as audit_limits
 from tallystick_node.api import limits as api_limits
@@ -203,6 +204,9 @@ def _limits_page() -> str:
         "",
         "## Stores in folders",
         *_table(("limit", "value", "applies to"), _constant_rows(folder_limits)),
+        "",
+        "## The HTTP API",
+        *_table(("limit", "value", "applies to"), _constant_rows(http_limits)),
         "",
         "## Console",
         *_table(("limit", "value", "applies to"), _constant_rows(console_limits)),

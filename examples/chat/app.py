@@ -3,10 +3,11 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from pathlib import Path
 
-from fastapi import Body, Depends, FastAPI, Header, responses, sse
+from fastapi import FastAPI, responses
 
-import tallystick
+import tallystick.http
 from examples import model
 
 
@@ -56,39 +57,16 @@ async def lifespan(_app):
         yield
 
 
-client = tallystick.connect()  # The variable TALLYSTICK_ENDPOINTS names a folder or a cluster.
+def allow(_request, need):
+    """Everyone may use every chat here. Check the user's session in your own application."""
+    return need.is_within("chat/") and need.action != "write" and need.workflow in ("", "turn")
+
+
+client = tallystick.connect(observe="task")  # TALLYSTICK_ENDPOINTS names a folder or a cluster.
 app = FastAPI(lifespan=lifespan)
-app.add_exception_handler(tallystick.Refused, lambda _, error: responses.JSONResponse(error.message, 400))
+app.mount("/store", tallystick.http.create_app(client, allow=allow))
 
 
-@app.put("/chats/{chat}/turns/{turn_id}")
-async def say(chat: str, turn_id: str, text: str = Body(embed=True), if_busy: str = "queue"):
-    await client.agent(chat).start(turn, text, id=turn_id, if_busy=if_busy)
-
-
-@app.get("/chats/{chat}/turns/{turn_id}")
-async def status(chat: str, turn_id: str):
-    return await client.agent(chat).get_run(turn_id).status()
-
-
-# The dependency refuses an unknown turn before the stream has begun.
-@app.get("/chats/{chat}/turns/{turn_id}/events", response_class=sse.EventSourceResponse, dependencies=[Depends(status)])
-async def tokens(chat: str, turn_id: str, last_event_id: str = Header("0")):
-    async for event in client.agent(chat).get_run(turn_id).output(after=last_event_id):
-        yield sse.ServerSentEvent(id=str(event.seq), event=event.kind, data={"step": event.step, "value": event.value})
-
-
-@app.delete("/chats/{chat}/turns/{turn_id}")
-async def stop(chat: str, turn_id: str):
-    await client.agent(chat).get_run(turn_id).cancel()
-
-
-@app.get("/chats/{chat}")
-async def show(chat: str):
-    questions = {question.id: question.value async for question in client.questions(agent=chat)}
-    return {**await client.agent(chat).get_state(), "questions": questions}
-
-
-@app.put("/chats/{chat}/questions/{question}")
-async def answer(chat: str, question: str, yes: bool):
-    await client.answer(question, yes, agent=chat)
+@app.get("/")
+async def page():
+    return responses.FileResponse(Path(__file__).with_name("page.html"))

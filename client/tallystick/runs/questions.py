@@ -204,8 +204,14 @@ class Questions:
         timeout_s: float | None,
         cause: str = "",
         idempotency_key: str | None = None,
+        *,
+        own_key: str | None = None,
     ) -> None:
-        """Answer an open question. See `Client.answer`."""
+        """Answer an open question. See `Client.answer`.
+
+        Args:
+            own_key: a key that the caller has chosen. It can't say which question is meant if an id is used again.
+        """
         call = ("answer", self._namespace, question_id)
         pin = pin_in(idempotency_key, *call) if idempotency_key else ""
         names = [name async for name in self._names(agent, timeout_s) if _id_in(name) == question_id]
@@ -223,8 +229,8 @@ class Questions:
         if pin and pinned != asked:  # The nodes forgot the key with the log of the question that was meant.
             raise _not_found(question_id)
         answering = ops.set(f"/{_ANSWER}", check_answer(question, answer))
-        if pin or not is_answered:
-            key = self._calls.key(key)
+        if pin or own_key or not is_answered:
+            key = self._calls.key(own_key or key)
             with suppress(Conflict), if_undecided(_REPEAT_ANSWER, idempotency_key=pinned_key(f"{asked}.{key}", *call)):
                 await log.append(answering, cause=cause, expected_seq=1, idempotency_key=key, timeout_s=timeout_s)
                 return

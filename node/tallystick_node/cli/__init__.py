@@ -34,6 +34,7 @@ _COMMANDS: Final = {
     "dev": "Run a cluster on this machine until Ctrl-C.",
     "status": "Show the status of each node.",
     "console": "Open a local web page with agents, questions, contexts and nodes.",
+    "http": "Serve the HTTP and JSON API until SIGTERM or Ctrl-C.",
     "namespaces": "List the namespaces that have agents or contexts.",
     "agent": "Inspect and change agents: logs, states, branches.",
     "work": "Execute the runs of workflows until SIGTERM or Ctrl-C.",

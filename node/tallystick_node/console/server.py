@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import signal
 import socket
 import tempfile
 import threading
@@ -16,6 +15,7 @@ import uvicorn
 from fastapi import FastAPI
 from nicegui import ui
 
+from tallystick._util.server_signals import stopped_by_signals
 from tallystick_node.console import layout, libraries
 from tallystick_node.console.actions import downloads
 from tallystick_node.console.clients import Clients
@@ -69,21 +69,10 @@ async def serve(
         timeout_graceful_shutdown=_SHUTDOWN_S,
     )
     server = uvicorn.Server(config)
-    with _stopped_by_signals(server), _opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
+    with stopped_by_signals(server), _opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
         announce(guard.link)  # connections wait in the socket's queue until the server has started
         libraries.prepare_server()  # while the browser starts
         await server.serve([listener])
-
-
-@contextlib.contextmanager
-def _stopped_by_signals(server: uvicorn.Server) -> Iterator[None]:
-    """Let signals only stop the server. Uvicorn raises them again at its end, which would skip the clean-up."""
-    before = {number: signal.signal(number, server.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 @contextlib.contextmanager

@@ -22,6 +22,7 @@ from tallystick import ops
 from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.docs import (
     ENCRYPTION_PAGE,
+    HTTP_PAGE,
     PRODUCTION_PAGE,
     PROGRAM_S,
     PYTEST_S,
@@ -57,7 +58,8 @@ def _endpoints(cluster):
 
 
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE, PRODUCTION_PAGE} and blocks(page)]
+    "page",
+    [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE} and blocks(page)],
 )
 async def test_every_example_of_a_page_runs(
     plain: Cluster, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import socket
-from contextlib import aclosing
 
-import httpx2
 import pytest
 
 from examples import model
 from tests.cluster.harness.cluster import Cluster
+from tests.support import http_api
 from tests.support.example_workers import ModelServer, Programs, process_of
 from tests.wait import until
 
@@ -26,30 +24,17 @@ def start_backend(programs):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, port = listener.fileno(), listener.getsockname()[1]
         process = programs.start("uvicorn", "examples.chat.app:app", "--fd", str(fd), pass_fds=[fd])
-    return process, httpx2.AsyncClient(base_url=f"http://127.0.0.1:{port}/chats/", timeout=60, trust_env=False)
+    return process, http_api.http_client(f"http://127.0.0.1:{port}/store/v1/agents/chat%2Fann/")
 
 
 async def say(http, turn, text, **options):
-    (await http.put(f"ann/turns/{turn}", json={"text": text}, params=options)).raise_for_status()
+    return await http.post("runs", json={"workflow": "turn", "args": [text], "id": turn, **options})
 
 
 async def read(http, turn, earlier=(), most=None):
     """Returns the events of a turn. Like a browser that reconnects, it asks for those after the ones that it has."""
-    events, event = list(earlier), {}
-    headers = {"Last-Event-ID": earlier[-1]["id"]} if earlier else {}
-    async with (
-        http.stream("GET", f"ann/turns/{turn}/events", headers=headers) as response,
-        aclosing(response.aiter_lines()) as lines,
-    ):
-        async for line in lines:
-            if line and not line.startswith(":"):
-                event.update([line.split(": ", 1)])
-            elif event:
-                events.append({**event, **json.loads(event["data"])})
-                event = {}
-                if len(events) == most:
-                    break
-    return events
+    async with http_api.events(http, f"runs/{turn}/output", str(earlier[-1]["seq"]) if earlier else None) as stream:
+        return [*earlier, *await stream.take(most)]
 
 
 def shown(events):
@@ -62,8 +47,8 @@ def shown(events):
 
 async def questions(http, count):
     async def listed():
-        found = (await http.get("ann")).json()["questions"]
-        return len(found) == count and {text: question for question, text in found.items()}
+        found = (await http.get(http.base_url.join("../../questions?agent=chat/ann"))).json()["items"]
+        return len(found) == count and {question["value"]: question["id"] for question in found}
 
     return await until(listed, f"the chat has {count} questions")
 
@@ -80,7 +65,7 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
                 await say(two, "2", "Please refund 17 and 18.")
                 events = await read(one, "1", most=2)
 
-                victim = process_of((await client.agent("ann").get_run("1").info()).worker, backends)
+                victim = process_of((await client.agent("chat/ann").get_run("1").info()).worker, backends)
                 victim.kill()
                 cluster.kill(await cluster.wait_for_leader())
                 server.release()
@@ -93,13 +78,13 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
 
                 asked = await questions(http, 2)
                 for order, yes in (("17", True), ("18", False)):
-                    path = f"ann/questions/{asked[f'Refund order {order}?']}"
-                    (await http.put(path, params={"yes": yes})).raise_for_status()
+                    path = f"questions/{asked[f'Refund order {order}?']}/answer"
+                    (await http.post(path, json={"value": yes})).raise_for_status()
                 assert shown(await read(http, "2")) == ("Order 17 is refunded. The refund was declined.", "done")
 
                 await say(http, "3", "Refund 19.")
                 await questions(http, 1)
-                (await http.delete("ann/turns/3")).raise_for_status()
+                (await http.post("runs/3/cancel")).raise_for_status()
                 assert shown(await read(http, "3")) == ("", "cancelled")
 
                 server.held.add("story")
@@ -109,13 +94,13 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
                 assert shown(await read(http, "4", events)) == ("Here is ", "cancelled")
                 assert shown(await read(http, "5")) == ("Here is my answer to: Thanks.", "done")
 
-                assert (await http.put("ann/turns/5", json={"text": "Another text."})).status_code == 400
-                assert (await http.get("ann/turns/6/events")).status_code == 400
-                assert (await http.get("ann/turns/4")).json() == "cancelled"
-                chat = (await http.get("ann")).json()
+                assert (await say(http, "5", "Another text.")).status_code == 422
+                assert (await http.post("log", json={"kind": "forged"})).status_code == 403
+                assert (await http.get("runs/4")).json()["status"] == "cancelled"
+                chat = (await http.get("state")).json()["state"]
+                assert [question async for question in client.questions()] == []
     with_tools = ["user", "assistant", "tool", "tool", "assistant"]
     assert [message["role"] for message in chat["messages"]] == [*with_tools * 2, "user", "user", "user", "assistant"]
-    assert chat["questions"] == {}
     assert programs.output.count("refunding order") == programs.output.count("refunding order 17") == 1
     assert [tool["function"]["parameters"]["required"] for tool in server.requests[0]["tools"]] == [["order"]] * 2
 

@@ -45,6 +45,8 @@ ENCRYPTION_PAGE: Final = "docs/operations/encryption.md"
 """Its commands need a stopped node: `test_encryption_page.py` runs them."""
 PRODUCTION_PAGE: Final = "docs/operations/production.md"
 """It starts nodes of its own: `test_production_page.py` follows it."""
+HTTP_PAGE: Final = "docs/guides/other-languages.md"
+"""It needs curl, a browser and Node.js: `tests/http_clients/` follows it."""
 PROGRAM_S: Final = 30.0
 PYTEST_S: Final = 120.0  # it starts clusters of its own
 EXAMPLE_TESTS_S: Final = 170.0  # all tests of an example, beside the project's other tests

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 import pytest
 
+from tallystick._model.json import clock
 from tallystick._util.printable import one_line
 from tallystick.schemas import Upcaster
 from tallystick_node.cli import json_input
@@ -20,7 +21,7 @@ from tallystick_node.cli.agent.edit import _from_file
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json, read_value
 from tallystick_node.cli.logs import TextFormatter
-from tallystick_node.cli.output import clock, relative, time_cell
+from tallystick_node.cli.output import relative, time_cell
 from tallystick_node.cli.python_objects import load_upcasters
 from tallystick_node.cli.schema import _schema
 from tallystick_node.cli.units import find_time

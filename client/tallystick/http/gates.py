@@ -1,0 +1,169 @@
+"""The three ways to admit a request: by the host's function, by a secret, or by the caller's own token."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import inspect
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+
+from tallystick._client import Client
+from tallystick.http import limits
+from tallystick.http.need import Allow, Need
+from tallystick.http.store import Store
+from tallystick.http.turns import Turns
+
+COOKIE: Final = "tallystick"
+
+
+class Gate:
+    """Decides for each request which client serves it, and what it may touch."""
+
+    def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:
+        """Return the store of the caller, for the time of the request. Raises `HTTPException` to refuse it."""
+        raise NotImplementedError
+
+    async def check(self, request: Request, need: Need) -> None:
+        """Raise `HTTPException` if the caller may not do this."""
+
+    async def close(self) -> None:
+        """Close the clients that it has opened."""
+
+
+class HostGate(Gate):
+    """Serves all requests with the client of the application that has mounted the API, if its function allows them."""
+
+    def __init__(self, client: Client, allow: Allow) -> None:
+        if not isinstance(client, Client) or not callable(allow):
+            raise TypeError(
+                "create_app needs a client from tallystick.connect, not a blocking one, and a function allow"
+            )
+        self._store, self._allow = Store(client), allow
+
+    def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:  # noqa: ARG002
+        """Return the host's store."""
+        return nullcontext(self._store)
+
+    async def check(self, request: Request, need: Need) -> None:
+        """Ask the host's function."""
+        decision = self._allow(request, need)
+        if (await decision if inspect.isawaitable(decision) else decision) is not True:
+            raise HTTPException(403, "the application does not allow this request")
+
+
+class BearerGate(Gate):
+    """The gate of a server that stands alone: it checks `Host` and `Origin`, and needs a bearer token.
+
+    Args:
+        hosts: the values that `Host` may have, in lower case; None admits any.
+        origins: other origins than its own whose pages may call it.
+    """
+
+    def __init__(self, hosts: Collection[str] | None, origins: Collection[str]) -> None:
+        self._hosts, self.origins = hosts, origins
+
+    def cookie_for(self, request: Request) -> str:
+        """Return the value of the cookie that opens event streams for the caller."""
+        return self._token(request, takes_cookie=False)
+
+    def cookie_name(self, request: Request) -> str:
+        """Return the name of the cookie. It has the port, since browsers share cookies among all ports of a host."""
+        return f"{COOKIE}_{request.headers['host'].rpartition(']')[2].partition(':')[2]}".rstrip("_")
+
+    def _token(self, request: Request, *, takes_cookie: bool) -> str:
+        headers = request.headers
+        host, origin = headers.get("host", "").lower(), headers.get("origin")
+        if not host or (self._hosts is not None and host not in self._hosts):  # DNS rebinding
+            raise HTTPException(403, "the server does not answer to this host name; add it with --allow-host")
+        if origin not in (None, f"http://{host}", f"https://{host}", *self.origins):
+            raise HTTPException(403, "pages of this origin may not call the server; add it with --allow-origin")
+        scheme, _, token = headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "bearer":
+            token = request.cookies.get(self.cookie_name(request), "") if takes_cookie else ""
+        if not token.strip():
+            raise HTTPException(401, "the request needs the header Authorization: Bearer TOKEN")
+        return token.strip()
+
+
+class SecretGate(BearerGate):
+    """Serves those who know a secret, with the server's own client."""
+
+    def __init__(self, client: Client, secret: str, hosts: Collection[str] | None, origins: Collection[str]) -> None:
+        super().__init__(hosts, origins)
+        self._store, self._secret = Store(client), secret
+        # Other servers on this host get the cookie too, so it must not be the secret, with which they could write.
+        self._cookie = hmac.new(secret.encode(), b"event streams", hashlib.sha256).hexdigest()
+
+    def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:
+        """Return the server's store."""
+        token = self._token(request, takes_cookie=takes_cookie).encode()
+        valid = (self._secret, self._cookie) if takes_cookie else (self._secret,)
+        if not any(hmac.compare_digest(token, each.encode()) for each in valid):
+            raise HTTPException(401, "the token is not the secret of this server")
+        return nullcontext(self._store)
+
+    def cookie_for(self, request: Request) -> str:  # noqa: ARG002
+        """Return a value that opens only event streams."""
+        return self._cookie
+
+    async def close(self) -> None:
+        """Close the server's client."""
+        await self._store.client.close()
+
+
+class TokenGate(BearerGate):
+    """Serves each caller with a client that has the caller's token, so the nodes decide and audit."""
+
+    def __init__(
+        self, connect: Callable[[str], Client], hosts: Collection[str] | None, origins: Collection[str]
+    ) -> None:
+        super().__init__(hosts, origins)
+        self._connect = connect
+        self._stores: dict[str, Store] = {}  # by token; the one that was used last comes last
+        self._users: Counter[str] = Counter()
+        self._followed_runs = Turns(limits.FOLLOWED_RUNS, limits.TURN_S)
+        self._closing: set[asyncio.Task[None]] = set()
+
+    @contextmanager
+    def enter(self, request: Request, *, takes_cookie: bool) -> Iterator[Store]:
+        """Return the store of the caller's token."""
+        token = self._token(request, takes_cookie=takes_cookie)
+        store = self._stores[token] = self._stores.pop(token, None) or self._open(token)
+        self._users[token] += 1
+        try:
+            yield store
+        finally:
+            self._users[token] -= 1
+            if not self._users[token]:
+                del self._users[token]
+
+    def _open(self, token: str) -> Store:
+        if not (token.isascii() and token.isprintable()) or " " in token:
+            raise HTTPException(401, "the token has characters that no token has")
+        if len(self._stores) >= limits.FORWARDED_TOKENS:
+            unused = next((each for each in self._stores if each not in self._users), None)
+            if unused is None:
+                raise HTTPException(503, f"the server already serves {limits.FORWARDED_TOKENS} tokens, the maximum")
+            task = asyncio.create_task(self._stores.pop(unused).client.close())
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
+        return Store(self._connect(token), self._followed_runs)
+
+    async def close(self) -> None:
+        """Close the clients of all tokens."""
+        await asyncio.gather(*self._closing, *(store.client.close() for store in self._stores.values()))
+
+
+async def admit(request: Request, need: Need) -> Store:
+    """Return the store of a request that may do what it needs. Every route gets its store only from here."""
+    gate: Gate = request.app.state.gate
+    await gate.check(request, need)
+    store: Store = request.scope["tallystick.store"]
+    return store

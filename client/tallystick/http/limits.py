@@ -1,0 +1,47 @@
+"""Limits of the HTTP API, for each process."""
+
+from __future__ import annotations
+
+from typing import Final
+
+BODY_BYTES: Final = 4 * 1024 * 1024
+"""Size of a request's body. A larger one is refused with 413."""
+
+PAGE_ITEMS: Final = 1000
+"""Items of a page. The default is 100."""
+
+PAGE_BYTES: Final = 4 * 1024 * 1024
+"""A page ends with the item that exceeds this size."""
+
+WAIT_S: Final = 300.0
+"""Longest `wait_s` of a request for a run."""
+
+OPEN_STREAMS: Final = 10_000
+"""Event streams and waits for runs that are open at once. Further ones are refused with 503."""
+
+KEEPALIVE_S: Final = 15.0
+"""Interval at which a stream sends a comment, so that proxies keep it open, and asks the host's function again."""
+
+START_S: Final = 10.0
+"""Time in which a stream has to reach a node. After that, it ends and the reader connects again."""
+
+UNSENT_FRAMES: Final = 4
+"""Events that are queued for a connection."""
+
+UNSENT_BYTES: Final = 1024 * 1024
+"""Size of the events of a shared watch that wait for one reader. A slower reader catches up from a node."""
+
+SHARED_WATCHES: Final = 16
+"""Watches on the nodes that streams share, one for each first part of names. Beyond it, all names share one."""
+
+CATCH_UPS: Final = 32
+"""Streams that read past events from a node at once. Others wait for their turn."""
+
+FOLLOWED_RUNS: Final = 256
+"""Output streams and waits that follow a run on a node at once. If there are more, they take turns."""
+
+TURN_S: Final = 2.0
+"""Length of such a turn while others are waiting."""
+
+FORWARDED_TOKENS: Final = 256
+"""Clients that `--forward-tokens` keeps, one for each token. While all are in use, other tokens get 503."""

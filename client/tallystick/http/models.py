@@ -1,0 +1,233 @@
+"""The bodies of requests and answers, from which the OpenAPI document is made.
+
+Answers are the records of the command line's `--json`. They are described here, but not checked for each request.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, NotRequired
+
+from pydantic import BaseModel, ConfigDict, Field
+from typing_extensions import TypedDict  # Pydantic needs this one before Python 3.12.
+
+from tallystick.workflows.values import RunStatus
+
+Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
+RevisionText = Annotated[str, Field(description="A position in the history of all agents. A watch can begin after it.")]
+NextCursor = Annotated[str | None, Field(description="The `cursor` of the next page, or null on the last page.")]
+Seconds = Annotated[float, Field(ge=0, le=1e9)]
+
+
+class _Body(BaseModel):
+    model_config = ConfigDict(strict=True, extra="forbid")  # A misspelt member must not be ignored.
+
+
+class NewOperation(_Body):
+    """A change of the state. `path` is a JSON Pointer, and only `delete` has no `value`."""
+
+    kind: Literal["set", "add", "delete", "merge", "append", "insert", "increment", "replace"]
+    path: str = ""
+    value: Any = None
+
+
+class NewMutation(_Body):
+    """Either `operations`, which are applied all or none, or an event of a `kind` that leaves the state as it is."""
+
+    operations: list[NewOperation] | None = None
+    kind: str | None = None
+    payload: Any = None
+    cause: str = ""
+    schema_version: Annotated[int, Field(ge=0, lt=2**31)] = 0
+
+
+class NewCheckpoint(_Body):
+    """A name for the end of the log."""
+
+    name: str
+    metadata: dict[str, Any] | None = None
+
+
+class NewRun(_Body):
+    """A run of a workflow. It is due now, `at` a time, or after `delay_s`."""
+
+    workflow: str
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    id: Annotated[str | None, Field(description="The same id returns the same run. Default: the Idempotency-Key.")] = (
+        None
+    )
+    at: Time | None = None
+    delay_s: Seconds | None = None
+    timeout_s: Seconds | None = None
+    if_busy: Literal["queue", "reject", "interrupt"] = "queue"
+
+
+class NewMessage(_Body):
+    """A message for the inbox of an agent. It can be any JSON but null."""
+
+    message: Any
+
+
+class NewAnswer(_Body):
+    """The answer to a question: true or false, or JSON that fits the question's `response_schema`."""
+
+    value: Any
+    cause: str = ""
+
+
+class Problem(TypedDict):
+    """An error. Programs match `reason`, since the texts may change."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+    reason: str
+    advice: str
+    metadata: dict[str, str]
+
+
+class Agent(TypedDict):
+    """An agent in a listing. `seq` is the end of its log."""
+
+    agent: str
+    seq: int
+    time: Time
+    checkpoint: str | None
+    revision: RevisionText
+    log_size_bytes: int
+
+
+class Checkpoint(TypedDict):
+    """A named point of a log."""
+
+    name: str
+    seq: int
+    metadata: dict[str, Any]
+    actor: str
+    time: Time
+    revision: RevisionText
+
+
+class State(TypedDict):
+    """The state of an agent after the mutation `seq`."""
+
+    state: Any
+    seq: int
+    time: Time | None
+    revision: RevisionText
+    checkpoint: Checkpoint | None
+    state_version: int
+
+
+class Operation(TypedDict):
+    """A change of the state, as it was applied."""
+
+    kind: str
+    path: str
+    value: NotRequired[Any]
+
+
+class Mutation(TypedDict):
+    """An entry of a log. Its `kind` is "state" if it has only operations."""
+
+    seq: int
+    kind: str
+    operations: NotRequired[list[Operation]]
+    payload: NotRequired[Any]
+    cause: str
+    actor: str
+    time: Time
+    revision: RevisionText
+
+
+class Appended(TypedDict):
+    """A committed mutation. `replayed` means that an earlier request with this key has committed it."""
+
+    seq: int
+    revision: RevisionText
+    replayed: bool
+
+
+class RunName(TypedDict):
+    """The agent of a run, and the run's id."""
+
+    agent: str
+    id: str
+
+
+class RunSummary(RunName):
+    """A run in a listing. `detail` says why it is not running, and `questions` has the ids that it waits for."""
+
+    workflow: str
+    status: RunStatus
+    detail: str
+    parent: RunName | None
+    created: Time
+    due: Time | None
+    started: Time | None
+    ended: Time | None
+    questions: list[str]
+    wants_message: bool
+    recoveries: int
+    usage: dict[str, float]
+
+
+class Run(RunSummary):
+    """A run, with its `result` if it is done, or its `error` if it has failed."""
+
+    arguments: Any
+    result: Any
+    error: str | None
+
+
+class Question(TypedDict):
+    """An open question of an agent to a person."""
+
+    id: str
+    agent: str
+    value: Any
+    response_schema: Any
+    asked: Time
+
+
+class Context(TypedDict):
+    """The content of a shared document."""
+
+    context: str
+    content: Any
+
+
+class AgentPage(TypedDict):
+    """A page of agents."""
+
+    items: list[Agent]
+    next_cursor: NextCursor
+
+
+class MutationPage(TypedDict):
+    """A page of a log."""
+
+    items: list[Mutation]
+    next_cursor: NextCursor
+
+
+class CheckpointPage(TypedDict):
+    """A page of checkpoints."""
+
+    items: list[Checkpoint]
+    next_cursor: NextCursor
+
+
+class RunPage(TypedDict):
+    """A page of runs. With a filter, it can be empty although more pages follow."""
+
+    items: list[RunSummary]
+    next_cursor: NextCursor
+
+
+class QuestionPage(TypedDict):
+    """A page of questions."""
+
+    items: list[Question]
+    next_cursor: NextCursor

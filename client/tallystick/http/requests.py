@@ -1,0 +1,164 @@
+"""Reads requests strictly: names in paths, bodies of JSON, and the headers for conditions and repetitions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Coroutine
+from datetime import datetime
+from typing import Annotated, Any, Final
+from urllib.parse import unquote
+
+from fastapi import Header, Path, Query
+from fastapi.routing import APIRoute
+from pydantic import AfterValidator
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.types import Scope
+
+from tallystick._model.json import JSON
+from tallystick.errors import Invalid, Reason
+from tallystick.http import limits
+from tallystick.http.need import Need
+from tallystick.json_text import from_text
+
+_SEQ_TAG: Final = re.compile(r'(?:W/)?"([0-9]{1,18})"|([0-9]{1,18})')  # A proxy that compresses makes a tag weak.
+_UNESCAPED_PLUS: Final = re.compile(r"(:[0-9.]+) (?=[0-9:]+$)")  # The + of a zone arrives as a space in a query.
+
+
+def _without_quotes(text: str | None) -> str | None:
+    return text[1:-1] if text and len(text) > 1 and text[0] == text[-1] == '"' else text
+
+
+Name = Annotated[str, Path(description="Write a slash in it as %2F."), AfterValidator(unquote)]
+Branch = Annotated[str, Query(description="The branch of the agent.")]
+Cursor = Annotated[str, Query(description="The `next_cursor` of the previous page.")]
+Limit = Annotated[int, Query(ge=1, le=limits.PAGE_ITEMS)]
+IdempotencyKey = Annotated[
+    str | None,
+    Header(description="A request that is repeated with the same key has its effect once. At most 64 bytes."),
+    AfterValidator(_without_quotes),
+]
+IfMatch = Annotated[
+    str | None, Header(description='The ETag of a state: write only if the log still ends there. "0" is an empty log.')
+]
+LastEventId = Annotated[str | None, Header(description="Continue behind this event. It takes precedence over `after`.")]
+
+
+def keep_slashes_in_names(scope: Scope) -> None:
+    """Keep %2F in the path, which the server has decoded. Otherwise the agent `a/runs` would look like runs of `a`."""
+    raw = (scope.get("raw_path") or b"").decode("latin-1").partition("?")[0]
+    parts = [unquote(part) for part in raw.split("/")]
+    if "/".join(parts) != scope["path"]:  # A middleware has changed the path.
+        parts = scope["path"].split("/")
+    scope["path"] = "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
+
+
+def expected_seq(if_match: str | None) -> int | None:
+    """Return the seq in an `If-Match` header."""
+    if if_match is None:
+        return None
+    if (found := _SEQ_TAG.fullmatch(if_match.strip())) is None:
+        raise Invalid('If-Match must be one ETag of a state, such as "17"', metadata={"field": "If-Match"})
+    return int(found[1] or found[2])
+
+
+def agent_or_prefix(agent: str | None, prefix: str | None) -> Need:
+    """Return what a listing or a watch with these parameters reads."""
+    if agent is not None and (prefix is not None or not agent):  # An empty name must not widen it to all agents.
+        raise Invalid("give either the name of an agent or a prefix", metadata={"field": "agent"})
+    return Need("read", agent or "", prefix or "")
+
+
+def number_in(cursor: str, field: str = "cursor") -> int:
+    """Return the number that a cursor consists of, or 0 if it is empty."""
+    if not re.fullmatch(r"[0-9]{0,18}", cursor):
+        raise Invalid(f"{field} is not a value that this path has returned", metadata={"field": field})
+    return int(cursor or 0)
+
+
+def time_in(field: str, text: str | None) -> datetime | None:
+    """Return a time in the form of RFC 3339."""
+    if text is None:
+        return None
+    try:
+        time = datetime.fromisoformat(_UNESCAPED_PLUS.sub(r"\1+", text.upper()))
+        if time.tzinfo is not None and time.timestamp() >= 0:
+            return time
+    except (ValueError, OverflowError):
+        pass
+    raise Invalid(
+        f"{field} must be a time after 1970 with its zone, as in 2030-01-31T09:00:00Z", metadata={"field": field}
+    )
+
+
+class StrictRoute(APIRoute):
+    """A route that refuses what FastAPI would ignore or change: unknown parameters, repeated keys and huge numbers."""
+
+    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+        """Return FastAPI's handler behind these checks."""
+        handle = super().get_route_handler()
+        known = [parameter.alias for parameter in self.dependant.query_params]
+
+        async def checked(request: Request) -> Response:
+            for name in request.query_params:
+                if name not in known and not name.startswith("_"):
+                    expected = f"it takes {', '.join(known)}" if known else "it takes none"
+                    raise Invalid(f"this path has no parameter {name!r:.100}; {expected}")
+            if request.method == "POST" and not _is_json(request) and (self.body_field or _may_be_forged(request)):
+                raise HTTPException(415, "the request needs the header Content-Type: application/json")
+            if self.body_field is not None:
+                request = await _JsonRequest.read(request)
+            return await handle(request)
+
+        return checked
+
+
+def _is_json(request: Request) -> bool:
+    return request.headers.get("content-type", "").partition(";")[0].strip().lower() == "application/json"
+
+
+def _may_be_forged(request: Request) -> bool:
+    """Return whether another site may have sent it with the user's cookies. For JSON, a browser asks first."""
+    headers = request.headers
+    has_token = headers.get("authorization", "").lower().startswith("bearer ")
+    return "origin" in headers and headers.get("sec-fetch-site") != "same-origin" and not has_token
+
+
+class _JsonRequest(Request):
+    """A request whose body has been read and parsed."""
+
+    content: bytes
+    value: JSON
+
+    @classmethod
+    async def read(cls, request: Request) -> _JsonRequest:
+        parsed = cls(request.scope, request.receive)
+        parsed.content = await _limited_body(request)
+        try:
+            parsed.value = from_text(parsed.content.decode("utf-8-sig"))
+        except UnicodeDecodeError:
+            raise Invalid("the body is not UTF-8", reason=Reason.INVALID_JSON, advice="") from None
+        return parsed
+
+    async def body(self) -> bytes:
+        return self.content
+
+    async def json(self) -> JSON:
+        return self.value
+
+
+async def _limited_body(request: Request) -> bytes:
+    too_large = f"the body is larger than the limit of {limits.BODY_BYTES} bytes"
+    declared = request.headers.get("content-length", "")
+    if re.fullmatch(r"[0-9]{1,30}", declared) and int(declared) > limits.BODY_BYTES:
+        raise HTTPException(413, too_large)
+    content = bytearray()
+    try:
+        async for chunk in request.stream():
+            content += chunk
+            if len(content) > limits.BODY_BYTES:
+                raise HTTPException(413, too_large)
+    except ClientDisconnect:
+        raise HTTPException(400, "the connection was closed before the end of the body") from None
+    return bytes(content)

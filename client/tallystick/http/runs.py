@@ -1,0 +1,199 @@
+"""The routes for runs of workflows, their output, messages and questions."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
+from typing import Annotated, Any
+from urllib.parse import quote
+
+from fastapi import APIRouter, Query
+from starlette.requests import Request
+from starlette.responses import Response
+
+from tallystick._model import json_records
+from tallystick._rpc.cancellation import cancel_all
+from tallystick.errors import Invalid
+from tallystick.http import limits, models
+from tallystick.http.answers import HEADERS, answer, encoded, page
+from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, Put, frame, until_disconnected
+from tallystick.http.gates import admit
+from tallystick.http.need import Need
+from tallystick.http.requests import (
+    Cursor,
+    IdempotencyKey,
+    LastEventId,
+    Limit,
+    Name,
+    StrictRoute,
+    agent_or_prefix,
+    number_in,
+    time_in,
+)
+from tallystick.http.turns import Turns
+from tallystick.runs.questions import Question
+from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.values import RunStatus
+
+router = APIRouter(route_class=StrictRoute)
+
+_OPTIONS_OF_START = {"id", "at", "timeout", "if_busy"}
+
+
+@router.post("/v1/agents/{agent}/runs", response_model=models.RunName, status_code=202)
+async def start_run(
+    request: Request, agent: Name, body: models.NewRun, idempotency_key: IdempotencyKey = None
+) -> Response:
+    """Store a run of a workflow, which a worker then executes."""
+    client = (await admit(request, Need("start", agent, workflow=body.workflow))).client
+    if reserved := _OPTIONS_OF_START & body.kwargs.keys():
+        raise Invalid(f"no workflow has a parameter named {min(reserved)}", metadata={"field": "kwargs"})
+    if body.at is not None and body.delay_s is not None:
+        raise Invalid("give either at or delay_s", metadata={"field": "at"})
+    run: RunHandle[Any] = await client.agent(agent).start(
+        body.workflow,
+        *body.args,
+        id=idempotency_key if body.id is None else body.id,
+        at=time_in("at", body.at) or body.delay_s,
+        timeout=body.timeout_s,
+        if_busy=body.if_busy,
+        **body.kwargs,
+    )
+    response = answer({"agent": agent, "id": run.id}, status=202)
+    response.headers["Location"] = f"runs/{quote(run.id, safe='')}"  # It is relative, so it holds behind any proxy.
+    return response
+
+
+@router.get("/v1/runs", response_model=models.RunPage)
+async def list_runs(
+    request: Request,
+    agent: str | None = None,
+    prefix: str | None = None,
+    workflow: str = "",
+    status: Annotated[list[RunStatus] | None, Query()] = None,
+    cursor: Cursor = "",
+    limit: Limit = 100,
+) -> Response:
+    """List the runs of an `agent`, of those with a `prefix`, or of all agents, newest first."""
+    need = agent_or_prefix(agent, prefix)
+    store = await admit(request, need)
+    runs, below = await store.runs(need.agent, need.prefix, workflow, status or (), number_in(cursor), limit)
+    return answer({"items": [json_records.run(run) for run in runs], "next_cursor": str(below) if below else None})
+
+
+@router.get("/v1/agents/{agent}/runs/{run}", response_model=models.Run)
+async def read_run(
+    request: Request,
+    agent: Name,
+    run: Name,
+    wait_s: Annotated[float, Query(ge=0, le=limits.WAIT_S, description="Wait this long for the run to end.")] = 0,
+) -> Response:
+    """Read a run. The answer is 200 also if the run has failed or has not ended, so look at its `status`."""
+    store = await admit(request, Need("read", agent))
+    handle = store.client.agent(agent).get_run(run)
+    if wait_s:
+        ending = asyncio.create_task(store.followed_runs.run(partial(store.until_ended, handle)))
+        tasks = (ending, asyncio.create_task(until_disconnected(request.receive)))
+        try:
+            await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancel_all(tasks)
+        await admit(request, Need("read", agent))
+    return answer(json_records.whole_run(await handle.info()))
+
+
+@router.post("/v1/agents/{agent}/runs/{run}/cancel", status_code=204)
+async def cancel_run(
+    request: Request,
+    agent: Name,
+    run: Name,
+    *,
+    force: Annotated[bool, Query(description="End the run at once, without letting it clean up.")] = False,
+) -> None:
+    """Cancel a run and its children, without waiting for their ends. A run that has ended stays as it is."""
+    await (await admit(request, Need("cancel", agent))).client.agent(agent).get_run(run).cancel(force=force)
+
+
+@router.post("/v1/agents/{agent}/runs/{run}/retry", status_code=204)
+async def retry_run(request: Request, agent: Name, run: Name) -> None:
+    """Queue a failed run again. It keeps the results of its steps."""
+    await (await admit(request, Need("retry", agent))).client.agent(agent).get_run(run).retry()
+
+
+@router.get("/v1/agents/{agent}/runs/{run}/output", **STREAM_ROUTE)
+async def read_output(
+    request: Request,
+    agent: Name,
+    run: Name,
+    after: Annotated[str, Query(description="The `seq` of the last event that the reader has.")] = "",
+    last_event_id: LastEventId = None,
+) -> Response:
+    """Stream what a run emits. The data of each event has `seq`, `value`, `step` and `attempt`.
+
+    A `value` event has something that the run has emitted. A `reset` event means that its `step` is attempted again, so
+    the earlier values of that step no longer count. The `end` event is the last one, and its value is the run's status.
+    """
+    need = Need("read", agent)
+    store = await admit(request, need)
+    if last_event_id == END:
+        return Response(status_code=204, headers=HEADERS)
+    output = _Output(store.client.agent(agent).get_run(run), last_event_id or after)
+    return EventStream(partial(output.follow, store.followed_runs), partial(admit, request, need))
+
+
+@router.post("/v1/agents/{agent}/messages", status_code=204)
+async def send_message(
+    request: Request, agent: Name, body: models.NewMessage, idempotency_key: IdempotencyKey = None
+) -> None:
+    """Add a message to the inbox of an agent, where it stays until a run receives it."""
+    await (await admit(request, Need("send", agent))).client.agent(agent).send(body.message, key=idempotency_key)
+
+
+@router.get("/v1/questions", response_model=models.QuestionPage)
+async def list_questions(
+    request: Request, agent: str | None = None, prefix: str | None = None, cursor: Cursor = "", limit: Limit = 100
+) -> Response:
+    """List the open questions of an `agent`, of those with a `prefix`, or of all agents, oldest first."""
+    need = agent_or_prefix(agent, prefix)
+    client = (await admit(request, need)).client
+    number_in(cursor.partition(" ")[0])
+
+    async def following() -> AsyncGenerator[Question, None]:
+        found = [each async for each in client.questions(agent=agent) if each.agent.startswith(need.prefix)]
+        for question in sorted(found, key=_cursor_of):
+            if _cursor_of(question) > cursor:
+                yield question
+
+    return await page(following(), limit, json_records.question, _cursor_of)
+
+
+@router.post("/v1/agents/{agent}/questions/{question}/answer", status_code=204)
+async def answer_question(
+    request: Request, agent: Name, question: Name, body: models.NewAnswer, idempotency_key: IdempotencyKey = None
+) -> None:
+    """Answer an open question. The first answer counts, and once the agent has taken it, the question is gone."""
+    store = await admit(request, Need("answer", agent))
+    await store.answer(agent, question, body.value, body.cause, idempotency_key)
+
+
+def _cursor_of(question: Question) -> str:
+    return f"{question.asked_unix_ms:015} {question.agent} {question.id}"
+
+
+class _Output:
+    """The output of a run for one reader. It keeps the reader's place between its turns on a node."""
+
+    def __init__(self, run: RunHandle[Any], after: str) -> None:
+        self._run, self._after = run, number_in(after, "after")
+
+    async def follow(self, turns: Turns, put: Put) -> None:
+        if not (await self._run.status()).has_ended:  # Otherwise the first frame waits, since the output may be gone.
+            await put(frame(self._after))
+        await turns.run(partial(self._read, put))
+
+    async def _read(self, put: Put) -> None:
+        async with aclosing(self._run.output(after=self._after)) as events:
+            async for event in events:
+                data = encoded({"seq": event.seq, "value": event.value, "step": event.step, "attempt": event.attempt})
+                await put(frame(END if event.kind == "end" else event.seq, event.kind, data))
+                self._after = event.seq

@@ -1,0 +1,60 @@
+"""A client as the routes use it, with what its requests share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from tallystick._client import Client
+from tallystick._model.json import JSON, check_text
+from tallystick.history.earlier_attempt import pinned_key
+from tallystick.http import limits
+from tallystick.http.turns import Turns
+from tallystick.http.watches import Watches
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
+
+
+class Store:
+    """A client and its shared watches. It also makes the calls for which `Client` lacks an argument.
+
+    Args:
+        followed_runs: shared by all clients of a process, since they take the places of the same nodes.
+    """
+
+    def __init__(self, client: Client, followed_runs: Turns | None = None) -> None:
+        self.client = client
+        self.followed_runs = followed_runs or Turns(limits.FOLLOWED_RUNS, limits.TURN_S)
+        calls, self._workflows, self._questions = client._calls, client._workflows, client._questions  # noqa: SLF001
+        self.watches = Watches(calls, client.namespace)
+
+    async def runs(
+        self, agent: str, prefix: str, workflow: str, statuses: Iterable[RunStatus], below: int, limit: int
+    ) -> tuple[list[RunInfo], int]:
+        """Return one page of `Client.runs`, and the `below` of the next page or 0."""
+        check_text(agent=agent, prefix=prefix, workflow=workflow)
+        request = workflow_pb2.ListRunsRequest(
+            namespace=self.client.namespace,
+            agent=agent,
+            prefix=prefix,
+            workflow=workflow,
+            statuses=[number for number, status in STATUSES.items() if status in statuses],
+            below=below,
+            limit=limit,
+        )
+        page = await self._workflows.read(lambda stub: stub.ListRuns, request)
+        return [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in page.runs], page.next_below
+
+    @staticmethod
+    async def until_ended(run: RunHandle[Any]) -> None:
+        """Wait for the end of a run. Unlike `result`, this does not raise the run's own error."""
+        await run._ended()  # noqa: SLF001
+
+    async def answer(self, agent: str, question: str, value: JSON, cause: str, key: str | None) -> None:
+        """Answer a question with a key that the caller has chosen, or with the one that `Undecided` has named."""
+        is_named = key is not None and key == pinned_key(
+            key.rpartition(":")[0], "answer", self.client.namespace, question
+        )
+        named, own = (key, None) if is_named else (None, key)
+        await self._questions.answer(question, value, agent, None, cause, named, own_key=own)
