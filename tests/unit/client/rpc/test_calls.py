@@ -15,6 +15,7 @@ from tallystick import Consistency, ops
 from tallystick.errors import Reason
 from tallystick.v1 import cluster_pb2, common_pb2, state_pb2
 from tests.unit.client.fake_nodes import DEADLINE_S, Node, breaks, endpoints, freezes, nodes, refuses
+from tests.wait import until
 
 
 def appends(started: list[Node]) -> list[state_pb2.AppendRequest]:
@@ -104,11 +105,15 @@ async def test_the_leader_dies_and_another_takes_over() -> None:
         assert len(appends(started[1:2])) >= 1
         await started[1].stop()
         lead(started, started[2])
-        await agent.append(ops.set("/a", 1))
-        before = len(appends(started[2:]))
-        await agent.append(ops.set("/a", 1))
-        assert len(appends(started[2:])) == before + 1
-        assert [item.seq for item in started[0].history.of("migrator")] == [1, 2, 3, 4]
+        seqs = [1, 2]
+
+        async def goes_to_the_new_leader() -> bool:  # A follower forwards writes until its connection is ready.
+            before = len(appends(started[2:]))
+            seqs.append((await agent.append(ops.set("/a", 1))).seq)
+            return len(appends(started[2:])) == before + 1
+
+        await until(goes_to_the_new_leader, "the client writes to the new leader")
+        assert [item.seq for item in started[0].history.of("migrator")] == seqs == list(range(1, len(seqs) + 1))
 
 
 async def test_a_node_comes_back_on_its_port() -> None:
