@@ -11,6 +11,7 @@ from typing import Final
 from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, wrong_key
 from tallystick._folder.files import (
     CLIENTS_NAME,
+    FRAMES_NAME,
     NODE_NAME,
     SOCKET_NAME,
     START_NAME,
@@ -26,9 +27,10 @@ from tallystick._folder.files import (
 from tallystick._folder.limits import END_S, START_S
 from tallystick._folder.lock_file import LockFile, has_clients
 from tallystick._folder.node_process import NodeStart
+from tallystick._rpc.call_stream import FrameOptions
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.endpoint import Endpoint
-from tallystick._rpc.environment import Environment
+from tallystick._rpc.environment import Environment, Transport
 from tallystick._rpc.retry import SILENT_FOLDER, Failure
 from tallystick.errors import Denied, Reason, TallystickError, Unavailable
 
@@ -102,6 +104,11 @@ class FolderEndpoint(Endpoint):
             self._lock.close()
             with suppress(OSError):  # the folder is gone
                 await self._wait_ended()
+
+    def _frame_options(self) -> FrameOptions | None:
+        if self._runtime.transport is not Transport.TCP:
+            return None
+        return FrameOptions(self.address, socket=socket_path(self._folder, FRAMES_NAME))
 
     async def _wait_ended(self) -> None:
         node, end_s = LockFile(self._folder / NODE_NAME), self._runtime.clock() + END_S

@@ -22,6 +22,7 @@ CLIENTS_NAME: Final = "clients.lock"
 START_NAME: Final = "start.lock"
 HOLDERS_NAME: Final = "holders.lock"
 SOCKET_NAME: Final = "socket"
+FRAMES_NAME: Final = "frames"  # Clients take every `socket*` for the gRPC socket of some key.
 NODE_NAME: Final = "node.lock"
 ALIVE_NAME: Final = "node.alive"
 LOG_NAME: Final = "node.log"

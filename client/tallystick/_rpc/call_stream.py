@@ -2,7 +2,7 @@
 
 A separate gRPC call costs more CPU than a node needs for an append. `MultiplexedChannel` therefore replaces the channel
 of the stubs. Its calls use a gRPC stream, and later a TCP connection with frames, which costs less. Large requests, and
-calls to older nodes, remain separate gRPC calls.
+calls to older nodes, remain separate gRPC calls. For a store in a folder, a Unix socket takes the place of TCP.
 
 - A call ends like a separate gRPC call: with its answer, an `AioRpcError`, or the caller's cancellation.
 - When a connection fails, all its calls fail as UNAVAILABLE: writes among them may have been applied.
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 import grpc
 
 from tallystick._rpc import call_limits as limits
-from tallystick._rpc.frames import FrameConnection, open_frames
+from tallystick._rpc.frames import FrameConnection, open_frames, open_socket_frames
 from tallystick._rpc.token import Token
 from tallystick.v1 import calls_pb2
 
@@ -49,11 +49,13 @@ class FrameOptions:
         endpoint: "host:port" of the node's gRPC port.
         tls: verifies the node's certificate; None: no TLS.
         route: returns where to connect in place of the address that the node names.
+        socket: for a store in a folder, the path of the Unix socket that takes the place of a port.
     """
 
     endpoint: str
     tls: ssl.SSLContext | None = None
     route: Callable[[str], str] | None = None
+    socket: str | None = None
 
 
 class MultiplexedChannel:
@@ -191,7 +193,11 @@ class _CallStream:
         if self._frames is not None:
             return self._frames.exchange
         if self._frame_options is not None and self._exchange.last_id + 1 == limits.FRAMES_FROM_CALL:
-            self._exchange.next_message(0).wants_frames = True
+            message = self._exchange.next_message(0)
+            if self._frame_options.socket is None:
+                message.wants_frames = True
+            else:
+                message.wants_socket = True
         return self._exchange
 
     async def close(self) -> None:
@@ -267,7 +273,7 @@ class _CallStream:
         if options.route is not None:
             named = calls_pb2.FramesEndpoint(address=options.route(named.address), ticket=named.ticket)
         try:
-            await frames.open(options.endpoint, named, options.tls)
+            await frames.open(options, named)
         except (OSError, ValueError):  # `ValueError`: the address is not valid
             self._avoid_frames()
             return
@@ -440,28 +446,15 @@ class _CallFrames:
         """Whether calls can be sent."""
         return self._connection.is_open
 
-    async def open(self, endpoint: str, named: calls_pb2.FramesEndpoint, tls: ssl.SSLContext | None) -> None:
+    async def open(self, options: FrameOptions, named: calls_pb2.FramesEndpoint) -> None:
         """Connect, and wait until the node has accepted the ticket, since another program may listen on that port.
-
-        Args:
-            endpoint: the address of the node's gRPC port. The certificate must be valid for its host.
 
         Raises:
             OSError: the node cannot be reached there.
         """
-        host = _host(endpoint)
-        _, _, port = named.address.rpartition(":")
         try:
             async with asyncio.timeout(limits.FRAMES_OPEN_S):
-                await open_frames(
-                    self._connection,
-                    _host(named.address) or host,
-                    int(port),
-                    named.ticket,
-                    tls=tls,
-                    server_name=host,
-                    timeout_s=limits.FRAMES_OPEN_S,
-                )
+                await self._connect(options, named)
                 await self._accepted
         except BaseException:
             self._accepted.cancel()
@@ -472,6 +465,21 @@ class _CallFrames:
         """End the connection. Its calls fail as UNAVAILABLE."""
         self.exchange.fail(details)
         self._connection.abort(details)
+
+    async def _connect(self, options: FrameOptions, named: calls_pb2.FramesEndpoint) -> None:
+        if options.socket is not None:
+            await open_socket_frames(self._connection, options.socket, named.ticket)
+            return
+        host = _host(options.endpoint)
+        await open_frames(
+            self._connection,
+            _host(named.address) or host,
+            int(named.address.rpartition(":")[2]),
+            named.ticket,
+            tls=options.tls,
+            server_name=host,
+            timeout_s=limits.FRAMES_OPEN_S,
+        )
 
     def _accept(self, _frame: bytes) -> None:
         """Handle the first frame, which confirms the ticket."""

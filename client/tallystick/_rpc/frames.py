@@ -1,4 +1,4 @@
-"""Messages over a TCP or TLS connection. Each frame has four bytes with its length, then the message.
+"""Messages over TCP, TLS or a Unix socket. Each frame has four bytes with its length, then the message.
 
 gRPC often costs more CPU than the messages themselves. So it is used only to authenticate the client: on a gRPC stream
 the node names a port and a ticket. The client connects to that port, and sends the ticket as the first frame.
@@ -115,7 +115,7 @@ class FrameConnection(asyncio.Protocol):
         A program that reads nothing, on a machine that answers, keeps its connection.
         """
         found = None if self._transport is None else self._transport.get_extra_info("socket")
-        if found is None:
+        if found is None or found.family not in (socket.AF_INET, socket.AF_INET6):
             return
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         _set_keepalive(found, silent_s)
@@ -223,6 +223,12 @@ async def open_frames(
         else:
             await loop.create_connection(lambda: connection, sock=through, ssl=tls, server_hostname=name)
     connection.set_timeouts(silent_s)
+    connection.send(ticket)
+
+
+async def open_socket_frames(connection: FrameConnection, path: str, ticket: bytes) -> None:
+    """Connect to a Unix socket, and send the ticket from its node. Raises `OSError` if nothing listens there."""
+    await asyncio.get_running_loop().create_unix_connection(lambda: connection, path)
     connection.send(ticket)
 
 

@@ -25,8 +25,11 @@ class CallsRequest(_message.Message):
     CALLS_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
     WANTS_FRAMES_FIELD_NUMBER: _builtins.int
+    WANTS_SOCKET_FIELD_NUMBER: _builtins.int
     wants_frames: _builtins.bool
     """request `frames`; the node returns it if it has such a port"""
+    wants_socket: _builtins.bool
+    """the same for a Unix socket, which only the node of a store in a folder has"""
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]: ...
     @_builtins.property
@@ -39,10 +42,11 @@ class CallsRequest(_message.Message):
         calls: _abc.Iterable[Global___Call] | None = ...,
         cancelled: _abc.Iterable[_builtins.int] | None = ...,
         wants_frames: _builtins.bool = ...,
+        wants_socket: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled", b"cancelled", "wants_frames", b"wants_frames"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled", b"cancelled", "wants_frames", b"wants_frames", "wants_socket", b"wants_socket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -117,7 +121,7 @@ class FramesEndpoint(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     address: _builtins.str
-    """"host:port", or ":port" on the host that the client dialled"""
+    """"host:port", or ":port" on the host that the client dialled; for a socket "unix:NAME", in the folder"""
     ticket: _builtins.bytes
     """valid for one connection, within 10 seconds"""
     def __init__(

@@ -32,7 +32,8 @@ class CallServiceStub(object):
     The same messages can use a separate TCP or TLS connection, which is cheaper than gRPC. The client requests its
     address and a ticket on the stream (`wants_frames`). Each message there has a 4-byte little-endian length prefix. The
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
-    stream. The client closes the connection and the stream together.
+    stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
+    socket for this connection (`wants_socket`).
     """
 
     def __init__(self, channel):
@@ -55,7 +56,8 @@ class CallServiceServicer(object):
     The same messages can use a separate TCP or TLS connection, which is cheaper than gRPC. The client requests its
     address and a ticket on the stream (`wants_frames`). Each message there has a 4-byte little-endian length prefix. The
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
-    stream. The client closes the connection and the stream together.
+    stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
+    socket for this connection (`wants_socket`).
     """
 
     def Calls(self, request_iterator, context):
@@ -87,7 +89,8 @@ class CallService(object):
     The same messages can use a separate TCP or TLS connection, which is cheaper than gRPC. The client requests its
     address and a ticket on the stream (`wants_frames`). Each message there has a 4-byte little-endian length prefix. The
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
-    stream. The client closes the connection and the stream together.
+    stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
+    socket for this connection (`wants_socket`).
     """
 
     @staticmethod

@@ -33,7 +33,8 @@ class CallServiceStub:
     The same messages can use a separate TCP or TLS connection, which is cheaper than gRPC. The client requests its
     address and a ticket on the stream (`wants_frames`). Each message there has a 4-byte little-endian length prefix. The
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
-    stream. The client closes the connection and the stream together.
+    stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
+    socket for this connection (`wants_socket`).
     """
 
     @_typing.overload
@@ -50,7 +51,8 @@ class CallServiceAsyncStub(CallServiceStub):
     The same messages can use a separate TCP or TLS connection, which is cheaper than gRPC. The client requests its
     address and a ticket on the stream (`wants_frames`). Each message there has a 4-byte little-endian length prefix. The
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
-    stream. The client closes the connection and the stream together.
+    stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
+    socket for this connection (`wants_socket`).
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -63,7 +65,8 @@ class CallServiceServicer(metaclass=_abc_1.ABCMeta):
     The same messages can use a separate TCP or TLS connection, which is cheaper than gRPC. The client requests its
     address and a ticket on the stream (`wants_frames`). Each message there has a 4-byte little-endian length prefix. The
     client sends the ticket, the node replies with an empty message, and calls may follow, with the permissions of the
-    stream. The client closes the connection and the stream together.
+    stream. The client closes the connection and the stream together. The node of a store in a folder has a second Unix
+    socket for this connection (`wants_socket`).
     """
 
     @_abc_1.abstractmethod

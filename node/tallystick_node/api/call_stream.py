@@ -1,7 +1,8 @@
 """Implements `tallystick.v1.CallService`, which carries unary calls of all services over one stream.
 
 Calls can also come as frames over a TCP or TLS connection, which is faster. A client receives a ticket on its gRPC
-stream and presents it on the TCP port. The connection has the identity of that stream and ends with it.
+stream and presents it on the TCP port. The connection has the identity of that stream and ends with it. The node of a
+store in a folder has a Unix socket in place of that port.
 """
 
 from __future__ import annotations
@@ -91,8 +92,8 @@ class _Stream:
         writing = asyncio.get_running_loop().create_task(self._write())
         try:
             async for message in requests:
-                if message.wants_frames:
-                    self._offer_frames()
+                if message.wants_frames or message.wants_socket:
+                    self._offer_frames(on_socket=message.wants_socket)
                 self._calls.start(message)
                 while self._calls.is_full:
                     self._has_capacity.clear()
@@ -114,8 +115,8 @@ class _Stream:
         self._notices.append(calls_pb2.CallsResponse(closing=True))
         self._has_results.set()
 
-    def _offer_frames(self) -> None:
-        if self._port is None or self._frames is not None:
+    def _offer_frames(self, *, on_socket: bool) -> None:
+        if self._port is None or self._frames is not None or self._port.is_socket != on_socket:
             return
         frames = FrameCalls(self._methods, self._caller)
         named = self._port.issue(frames)
@@ -163,18 +164,23 @@ def server_context(ca: Path, cert: Path, key: Path) -> ssl.SSLContext | None:
 
 
 class CallPort:
-    """TCP port for calls."""
+    """TCP port or Unix socket for calls."""
 
     def __init__(self, random_bytes: Callable[[int], bytes]) -> None:
         self._server = FrameServer(FRAME_BYTES, random_bytes)
         self._advertised = ""
+        self.is_socket = False
 
-    async def start(self, address: FramesAddress) -> None:
-        """Listen on an address.
+    async def start(self, address: FramesAddress | Path) -> None:
+        """Listen on an address, or on the Unix socket with this path.
 
         Raises:
             OSError: the port is in use, or the host is not an address of this machine.
         """
+        if isinstance(address, Path):
+            await self._server.start_on_socket(address)
+            self._advertised, self.is_socket = f"unix:{address.name}", True
+            return
         await self._server.start(address.host, address.port, address.tls)
         self._advertised = address.advertised or f":{self._server.port}"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final, cast
 
 import grpc
@@ -89,12 +90,16 @@ class ClientServer:
         reflection_pb2_grpc.add_ServerReflectionServicer_to_server(ReflectionServicer(self._services), server)
 
     async def start(
-        self, address: str, tls: ServerTLS | None, frames: FramesAddress | None = None, token_address: str | None = None
+        self,
+        address: str,
+        tls: ServerTLS | None,
+        frames: FramesAddress | Path | None = None,
+        token_address: str | None = None,
     ) -> None:
         """Listen on `host:port`, with mutual TLS if `tls` is given.
 
         Args:
-            frames: address for calls over plain TCP or TLS connections, or None.
+            frames: address for calls over plain TCP or TLS connections, the path of a Unix socket for them, or None.
             token_address: a second `host:port`, with `tls` but without client certificates: callers need a token.
         """
         if token_address is not None:

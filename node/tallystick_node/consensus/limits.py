@@ -32,6 +32,12 @@ GATHER_S: Final = 0.006
 GATHER_BYTES: Final = 8 * 1024
 """Commands of this size together are proposed at once, so that the disks sync while further ones are checked."""
 
+FAST_SYNC_S: Final = 0.002
+"""While syncs take less than this on average, the only member of a cluster syncs on its event loop, not on a thread."""
+
+LOOP_SYNC_BYTES: Final = 64 * 1024
+"""Entries of more than this size together are always synced on the thread."""
+
 SEND_WINDOW_BYTES: Final = 8 * 1024 * 1024
 """Entries sent to one peer and not acknowledged. Beyond it, the leader waits for an answer."""
 

@@ -143,6 +143,11 @@ class RaftLog:
 
     # Calls of `RaftCore`.
 
+    @property
+    def last_index(self) -> int:
+        """Index of the last entry that is not hidden."""
+        return self._last
+
     def restore_hidden_entries(self) -> None:
         """Restore hidden entries that no new entry replaced. Called after each message."""
         self._last = self._journal.last_index

@@ -199,7 +199,7 @@ class RaftCore(PatchedSyncObj):
         self._become_follower()
         self._SyncObj__raftLeader = None
         self._raft_log.restore_hidden_entries()
-        last_index = self._raft_log[-1][1]
+        last_index = self._raft_log.last_index
         self.committed += range(self.raftLastApplied + 1, last_index + 1)
         self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = last_index
         self._finish_call()
@@ -215,7 +215,7 @@ class RaftCore(PatchedSyncObj):
         self._raft_log.restart(applied_index, members)
         self._SyncObj__raftLastApplied = self._raft_log.committed_index
         self._SyncObj__raftCommitIndex = max(
-            self._raft_log.committed_index, min(self.commit_index, self._raft_log[-1][1])
+            self._raft_log.committed_index, min(self.commit_index, self._raft_log.last_index)
         )
         self._raft_log.committed_index = self.commit_index
         self._slowest_index = max(self._slowest_index, self._raft_log.first_index)
@@ -249,9 +249,9 @@ class RaftCore(PatchedSyncObj):
         Without peers that is so until all entries are committed, since pysyncobj commits before it adds a proposed
         entry.
         """
-        is_left = self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied
-        is_alone = self.is_leader and not self._SyncObj__otherNodes
-        return bool(is_left or (is_alone and self.commit_index < self._raft_log[-1][1]))
+        if self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied:
+            return True
+        return not self._SyncObj__otherNodes and self.is_leader and self.commit_index < self._raft_log.last_index
 
     @property
     def last_leader_contact_s(self) -> float:
@@ -608,7 +608,7 @@ class RaftCore(PatchedSyncObj):
         """Start replication to a peer whose log is unknown."""
         self._windows.pop(node, None)
         self._SyncObj__raftMatchIndex[node] = 0
-        self._SyncObj__raftNextIndex[node] = self._raft_log[-1][1] + 1
+        self._SyncObj__raftNextIndex[node] = self._raft_log.last_index + 1
         self._SyncObj__lastResponseTime[node] = self._clock()
 
     # Flow control, which pysyncobj lacks.
@@ -671,7 +671,7 @@ class RaftCore(PatchedSyncObj):
             return  # it downloads a snapshot
         if not reply.success:
             self._windows[peer] = SendWindow(probing=True, last_sent_s=window.last_sent_s)
-            log_end = self._raft_log[-1][1] + 1
+            log_end = self._raft_log.last_index + 1
             self._SyncObj__raftNextIndex[peer] = min(self._SyncObj__raftNextIndex[peer], log_end)
             self._send_by(0.0)  # find the first conflicting entry without waiting
             return
@@ -705,7 +705,7 @@ class RaftCore(PatchedSyncObj):
 
         The sender has a different term at `index`, so it can skip this whole term (Raft, end of 5.3).
         """
-        if index > self._raft_log[-1][1]:
+        if index > self._raft_log.last_index:
             return index
         return self._raft_log.first_index_of_term(index, self.slowest_index + 1)
 
@@ -791,7 +791,7 @@ class RaftCore(PatchedSyncObj):
 
     def _lead_in_steady_state(self, entry: bytes | None) -> bool:
         now_s, peers = self._clock(), self._SyncObj__otherNodes
-        last_index = self._raft_log[-1][1]
+        last_index = self._raft_log.last_index
         if not self._are_all_up_to_date(last_index, now_s):
             return False
         self._start_round()
@@ -815,7 +815,7 @@ class RaftCore(PatchedSyncObj):
         all entries.
         """
         peers, silent_s = self._SyncObj__otherNodes, now_s - self._tuning.election_max_s
-        if not peers or self._SyncObj__readonlyNodes or not peers <= self._SyncObj__connectedNodes:
+        if self._SyncObj__readonlyNodes or not peers <= self._SyncObj__connectedNodes:
             return False
         for peer in peers:
             window = self._windows.get(peer)
@@ -828,6 +828,8 @@ class RaftCore(PatchedSyncObj):
 
     def _majority_index(self, peers: set[Node]) -> int:
         """Return the last index that a majority of voters has on disk. `DurableMatchIndex` includes this leader."""
+        if not peers:
+            return self._durable_index()
         held = sorted((self._SyncObj__raftMatchIndex[peer] for peer in peers), reverse=True)
         return held[(len(peers) + 1) // 2 - 1]
 
@@ -844,6 +846,9 @@ class RaftCore(PatchedSyncObj):
 
     def _send_next(self, previous_index: int, entry: bytes | None, now_s: float) -> None:
         """Send the same message to all peers, since they have the same log."""
+        self._SyncObj__newAppendEntriesTime = now_s + self._tuning.heartbeat_s
+        if not self._SyncObj__otherNodes:
+            return
         term = self._SyncObj__raftCurrentTerm
         body = AppendEntries(
             prev_index=previous_index,
@@ -863,7 +868,6 @@ class RaftCore(PatchedSyncObj):
                 window.sent(previous_index + 1, size_bytes, now_s)
                 self._SyncObj__raftNextIndex[peer] = previous_index + 2
             self._outbox.append((peer.id, message))
-        self._SyncObj__newAppendEntriesTime = now_s + self._tuning.heartbeat_s
 
 
 @dataclass(slots=True)

@@ -201,6 +201,13 @@ class Replica(Generic[Result]):
         self._exchange_digests()
         return StepOutput(self._sort_messages(), self._journal.take_flush())
 
+    def commit_synced(self) -> None:
+        """On the only member of a cluster: commit what was synced since the last step, which saves a whole cycle."""
+        if self.leads_alone:
+            self.raft.step()
+            self._answer_reads()
+            self._collect_committed()
+
     def apply(self) -> None:
         """Apply the next committed entries that are synced here. `has_work` says whether more can be applied.
 
@@ -574,14 +581,15 @@ class Replica(Generic[Result]):
         """Whether this leader should propose an entry now.
 
         A single caller never waits. With several concurrent callers, commands are collected for a moment, since an
-        entry for each costs all nodes more than the delay costs the callers.
+        entry for each costs all nodes more than the delay costs the callers. The only member of a cluster collects them
+        only during its syncs.
         """
         if not self.raft.is_leader or self._transfer is not None:
             return False
         if self._time is not None and not (self.raft.has_committed_in_term and self._time.may_begin):
             return False  # commands carry a time, which can be checked only with the clocks of a majority
         is_in_flight = self._proposed_index > self.raft.commit_index
-        if not is_in_flight and self._proposed_count + len(self._proposals) <= ALONE_PROPOSALS:
+        if not is_in_flight and (self._proposed_count + len(self._proposals) <= ALONE_PROPOSALS or self.leads_alone):
             return True
         waited_s = self._clock() - self._proposed_s
         return waited_s >= GATHER_S or self._proposals.queued_bytes >= GATHER_BYTES

@@ -3,6 +3,8 @@
 The event loop serves other tasks during a sync. Everything that arrives meanwhile is synced together afterwards (group
 commit). Only the task of `Runner.run` steps the replica; other methods queue events for it. An unexpected error ends
 `run` and so stops the node.
+
+The only member of a cluster has no messages to handle during a sync, so it syncs on the loop while its disk is fast.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 from tallystick.errors import NoLeader, NotFound, Overloaded, Reason, TallystickError, Unavailable, Undecided, error_for
 from tallystick.peer.v1.peer_pb2 import MemberChange, RaftMessage
 from tallystick_node.consensus.interfaces import StateNotLoadedError, Transport
+from tallystick_node.consensus.limits import LOOP_SYNC_BYTES
 from tallystick_node.consensus.log import CommittedEntryLostError
 from tallystick_node.consensus.members import Member, Members
 from tallystick_node.consensus.proposals import Applied, Refused
@@ -61,6 +64,7 @@ class Runner(Generic[Result]):
     Args:
         id_prefix: start of this run's proposal ids. No other run may use it.
         open_syncer: returns the runner for journal syncs.
+        may_block: whether a sync may run on the event loop, which then answers nothing if the disk begins to hang.
 
     Attributes:
         full_disk: whether the disk has no space, so that nothing is committed here.
@@ -74,6 +78,7 @@ class Runner(Generic[Result]):
         *,
         id_prefix: bytes | None = None,
         open_syncer: Callable[[], SyncRunner] = SyncThread,
+        may_block: bool = False,
     ) -> None:
         self._replica = replica
         self._journal = journal
@@ -83,6 +88,7 @@ class Runner(Generic[Result]):
         self._callers: _PendingCallers[Result] = _PendingCallers(clock, replica)
         self._id_prefix = id_prefix or secrets.token_bytes(8)
         self._open_syncer = open_syncer
+        self._may_block = may_block
         self._id_counter = 0
         self._link_events: list[tuple[bool, str]] = []
         self._stopping = False
@@ -310,6 +316,8 @@ class Runner(Generic[Result]):
             if not await self._sync(syncer, flush):
                 return  # the deferred messages refer to data that is not on disk
             flush = self._journal.take_flush()
+        if ready.flush is not None:
+            self._replica.commit_synced()
         self._send(self._replica.pop_deferred_messages())
         await self._apply()
         self._resolve_read()
@@ -321,8 +329,9 @@ class Runner(Generic[Result]):
 
     async def _sync(self, syncer: SyncRunner, flush: Flush) -> bool:
         """Write and sync a flush. Return False if the node was stopped while the disk was full."""
-        syncing = syncer.run(lambda: self._journal.write_flush(flush))
-        if self._replica.raft.is_leader:
+        may_block = self._may_block and self._replica.leads_alone and _is_small(flush)
+        syncing = syncer.run(lambda: self._journal.write_flush(flush), may_block=may_block)
+        if self._replica.raft.is_leader and not syncing.done():
             # Apply synced entries meanwhile. A follower does not, since the leader waits for its answer.
             await self._apply()
         while True:
@@ -488,6 +497,10 @@ class _PendingCallers(Generic[Result]):
         waiter = self._waiting.pop(proposal_id, None)
         if waiter is not None and not waiter.future.done():
             waiter.future.set_exception(error)
+
+
+def _is_small(flush: Flush) -> bool:
+    return sum(len(entry.data) for entry in flush.entries) <= LOOP_SYNC_BYTES
 
 
 def _error_from_outcome(outcome: Outcome[Result]) -> TallystickError:

@@ -1,6 +1,7 @@
 """A thread for journal syncs, and their times for the metrics.
 
-On a fast disk, a thread pool would cost more than the sync itself.
+On a fast disk, a thread pool would cost more than the sync itself. Even the change to one thread and back costs as much,
+so a caller that has nothing else to do meanwhile may let the sync run on the event loop.
 """
 
 from __future__ import annotations
@@ -10,12 +11,18 @@ import bisect
 import contextlib
 import itertools
 import threading
+import time
 from collections.abc import Callable
 from queue import SimpleQueue
 from types import TracebackType
 from typing import Final, Protocol, Self
 
+from tallystick_node.consensus.limits import FAST_SYNC_S
+
 _Job = tuple[Callable[[], None], "asyncio.Future[None]"]
+
+_WEIGHT: Final = 0.125
+"""Share of the newest sync in the mean duration."""
 
 _BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the histogram's buckets."""
@@ -30,15 +37,22 @@ class SyncRunner(Protocol):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
 
-    def run(self, job: Callable[[], None]) -> asyncio.Future[None]:
-        """Start a job, and return a future for its end or its exception."""
+    def run(self, job: Callable[[], None], *, may_block: bool = False) -> asyncio.Future[None]:
+        """Start a job, and return a future for its end or its exception.
+
+        Args:
+            may_block: the job may run on the event loop if the disk is fast. The future is then done already.
+        """
         ...
 
 
 class SyncThread:
     """Runs jobs one after the other on its own thread, which ends when the context is left."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._mean_s = FAST_SYNC_S
+        """Moving mean of the durations. A disk counts as slow until it has been fast."""
         self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._work, name="journal-sync", daemon=True)
@@ -53,30 +67,37 @@ class SyncThread:
         self._jobs.put(None)
         self._thread.join()
 
-    def run(self, job: Callable[[], None]) -> asyncio.Future[None]:
-        """Start a job, and return a future for its end or its exception."""
+    def run(self, job: Callable[[], None], *, may_block: bool = False) -> asyncio.Future[None]:
+        """Implement `SyncRunner`. The job before must have ended."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._jobs.put((job, future))
+        if may_block and self._mean_s < FAST_SYNC_S:
+            _finish(future, self._attempt(job))
+        else:
+            self._jobs.put((job, future))
         return future
 
     def _work(self) -> None:
         while (item := self._jobs.get()) is not None:
             job, future = item
-            try:
-                job()
-            except Exception as error:  # noqa: BLE001 - passed on to the caller
-                self._loop.call_soon_threadsafe(_fail, future, error)
-            else:
-                self._loop.call_soon_threadsafe(_succeed, future)
+            self._loop.call_soon_threadsafe(_finish, future, self._attempt(job))
+
+    def _attempt(self, job: Callable[[], None]) -> Exception | None:
+        begun_s = self._clock()
+        try:
+            job()
+        except Exception as error:  # noqa: BLE001 - passed on to the caller
+            return error
+        finally:
+            self._mean_s += (self._clock() - begun_s - self._mean_s) * _WEIGHT
+        return None
 
 
-def _succeed(future: asyncio.Future[None]) -> None:
-    if not future.done():
+def _finish(future: asyncio.Future[None], error: Exception | None) -> None:
+    if future.done():
+        return
+    if error is None:
         future.set_result(None)
-
-
-def _fail(future: asyncio.Future[None], error: Exception) -> None:
-    if not future.done():
+    else:
         future.set_exception(error)
 
 
@@ -104,9 +125,9 @@ class TimedSyncs:
     def __exit__(self, *_error: object) -> None:
         self._opened.close()
 
-    def run(self, job: Callable[[], None]) -> asyncio.Future[None]:
-        """Start a job, and return a future for its end or its exception."""
-        return self._syncer.run(lambda: self._time(job))
+    def run(self, job: Callable[[], None], *, may_block: bool = False) -> asyncio.Future[None]:
+        """Implement `SyncRunner`."""
+        return self._syncer.run(lambda: self._time(job), may_block=may_block)
 
     @property
     def running_s(self) -> float:

@@ -21,6 +21,7 @@ from tallystick._encryption.store_keys import NO_KEYS, StoreKeys
 from tallystick._folder.files import (
     CLIENTS_NAME,
     DATA_NAME,
+    FRAMES_NAME,
     LOG_NAME,
     grpc_address,
     socket_name,
@@ -63,11 +64,11 @@ def run(folder: Path, sign: SignOfLife, log_file: LogFile, keys: StoreKeys = NO_
                 check_encrypted(data)
             _FolderWatch(folder, sign, log_file, lambda: loop.call_soon_threadsafe(node.stop)).start()
 
-        config = _config(data, grpc_address(address))
+        config = _config(data, grpc_address(address), socket_path(folder, FRAMES_NAME))
         runner.run(serve(config, on_open=watch, master_keys=None if masters is None else lambda: masters))
 
 
-def _config(data: Path, address: str) -> NodeConfig:
+def _config(data: Path, address: str, frames_path: str) -> NodeConfig:
     """Return the settings of a node without peers and ports. No address is stored, since the folder may be moved."""
     return NodeConfig(
         node_id=FOLDER_NODE_ID,
@@ -75,6 +76,7 @@ def _config(data: Path, address: str) -> NodeConfig:
         data_folder=data,
         members=(Member(FOLDER_NODE_ID, "", ""),),
         client_address=address,
+        client_frames_address=f"unix:{frames_path}",
         peer_address=None,
         advertise_client="",
         advertise_peer="",

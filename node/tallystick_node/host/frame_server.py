@@ -1,4 +1,4 @@
-"""Server for TCP connections of frames (`tallystick._rpc.frames`), which clients open with a ticket from a gRPC stream.
+"""Server for connections of frames (`tallystick._rpc.frames`), which clients open with a ticket from a gRPC stream.
 
 - The first frame is the ticket. A connection without a valid one is closed without an answer.
 - A ticket is valid once, for `TICKET_S` seconds. Until then the connection accepts no frame larger than a ticket.
@@ -7,9 +7,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import ssl
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final, TypeAlias
 
 from tallystick._rpc.frames import FrameConnection
@@ -43,6 +45,7 @@ class FrameServer:
         self._max_frame_bytes = max_frame_bytes
         self._random_bytes = random_bytes
         self._server: asyncio.Server | None = None
+        self._socket: Path | None = None
         self._tickets: dict[bytes, tuple[Accept, asyncio.TimerHandle]] = {}
         self._connections: dict[FrameConnection, None] = {}  # ordered, so that simulated runs are reproducible
         self._waiting = 0
@@ -70,6 +73,15 @@ class FrameServer:
             else:
                 return
 
+    async def start_on_socket(self, path: Path) -> None:
+        """Listen on a Unix socket, which `close` removes. One that an earlier process has left is replaced.
+
+        Raises:
+            OSError: the socket cannot be created.
+        """
+        self._server = await asyncio.get_running_loop().create_unix_server(self._make_connection, str(path))
+        self._socket = path
+
     async def _listen(self, host: str, port: int, tls: ssl.SSLContext | None) -> asyncio.Server:
         loop = asyncio.get_running_loop()
         if host == "::" and socket.has_dualstack_ipv6():  # IPv4 too, as gRPC does
@@ -96,6 +108,9 @@ class FrameServer:
             self.revoke(ticket)
         if self._server is not None:
             self._server.close()
+        if self._socket is not None:
+            with contextlib.suppress(OSError):
+                self._socket.unlink()
         for connection in list(self._connections):
             connection.abort("the node is stopping")
         if self._server is not None:

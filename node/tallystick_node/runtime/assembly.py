@@ -152,7 +152,13 @@ class NodeParts:
         self._syncs = TimedSyncs(host.open_syncer, host.clock)
         open_syncer = host.open_syncer if config.http_address is None else lambda: self._syncs
         self.runner: Runner[Outcomes] = Runner(
-            self.replica, journal, host.consensus_clock, id_prefix=host.random_bytes(8), open_syncer=open_syncer
+            self.replica,
+            journal,
+            host.consensus_clock,
+            id_prefix=host.random_bytes(8),
+            open_syncer=open_syncer,
+            # Metrics and health checks must be answered while a disk hangs, since that is how operators learn of it.
+            may_block=config.http_address is None and config.health_address is None,
         )
         log_class, self._interceptors = _tracing(config)
         self._log = log_class(self.runner, self.replica, self._applier, self.time, self._fail)

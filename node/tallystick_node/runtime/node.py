@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Final, NoReturn
 
 import grpc
@@ -351,10 +352,12 @@ def _client_tls(tls: NodeTLS | None) -> ServerTLS | None:
     return ServerTLS(tls.for_clients(needs_certificate=True), tls.for_clients(needs_certificate=False))
 
 
-def _client_frames(config: NodeConfig, tls: NodeTLS | None) -> FramesAddress | None:
-    """Return the address for client calls over plain TCP, or None if that is off."""
+def _client_frames(config: NodeConfig, tls: NodeTLS | None) -> FramesAddress | Path | None:
+    """Return the address for client calls over plain TCP or a Unix socket, or None if that is off."""
     if config.client_frames_address is None:
         return None
+    if config.client_frames_address.startswith("unix:/"):
+        return Path(config.client_frames_address.removeprefix("unix:"))
     host, port = split_address(config.client_frames_address, lowest_port=0)
     advertised = config.advertise_client_frames or ""
     if config.tls is None or tls is None:

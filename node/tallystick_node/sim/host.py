@@ -122,6 +122,8 @@ class SimMachine:
         self.files.can_sync = True
 
 
+_ON_LOOP_SHARE: Final = 0.5
+"""Share of the syncs that run on the event loop where they may. The others take time, so that faults can hit them."""
 _RUNNING_SHARE: Final = 0.5
 """Share of running flushes that had reached the disk when the process ended."""
 
@@ -149,9 +151,14 @@ class SimSyncer:
     ) -> None:
         """Do nothing."""
 
-    def run(self, job: Callable[[], None]) -> asyncio.Future[None]:
+    def run(self, job: Callable[[], None], *, may_block: bool = False) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._machine.sync(job, future)
+        machine = self._machine
+        is_fast = machine.sync_s == QUICK_SYNC_S and not machine.is_stuck
+        if may_block and is_fast and machine.rng.random() < _ON_LOOP_SHARE:
+            _run(job, future)
+        else:
+            machine.sync(job, future)
         return future
 
 

@@ -11,14 +11,17 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 import tallystick
 from tallystick import Conflict, Invalid, Reason, ops
-from tallystick._folder.files import ALIVE_NAME
+from tallystick._folder.files import ALIVE_NAME, FRAMES_NAME, grpc_address, socket_path
 from tallystick._folder.node_process import NodeStart
+from tallystick.v1 import calls_pb2, calls_pb2_grpc
 from tallystick_node.folder.sign_of_life import SignOfLife
 from tests.cluster.harness.folder import PROGRAM_S, Store
+from tests.wait import until_sync
 
 COUNT = """
 import sys, tallystick
@@ -40,6 +43,46 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 def test_a_program_finds_what_it_wrote_before(store: Store) -> None:
     assert [store.run(COUNT) for _ in range(3)] == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize("name", ["agents", "long" * 40], ids=["short path", "long path"])
+def test_calls_go_in_frames_also_where_a_killed_node_has_left_its_sockets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.delenv("TALLYSTICK_TRANSPORT", raising=False)
+    store = Store(tmp_path / name)
+    with tallystick.sync.connect(store.folder, timeout_s=60) as client:
+        assert append_in_frames(client) > 0
+        store.kill_node()
+        store.wait_ended()
+    assert (store.folder / FRAMES_NAME).is_socket()
+    with tallystick.sync.connect(store.folder, timeout_s=60) as client:
+        assert append_in_frames(client) == client.agent("x").read().state["n"]
+    assert not any(path.is_socket() for path in store.folder.iterdir())  # which `shutil.copytree` would refuse
+
+
+def append_in_frames(client: tallystick.sync.SyncClient) -> int:
+    """Appends until a call has gone in frames, and returns the last sequence number."""
+    (endpoint,) = client._inner._calls.endpoints.all()
+    seqs = []
+
+    def went_in_frames() -> bool:
+        seqs.append(client.agent("x").append(ops.increment("/n")).seq)
+        frames = endpoint._multiplexed._stream._frames
+        return frames is not None and frames.exchange.last_id > 0
+
+    until_sync(went_in_frames)
+    return seqs[-1]
+
+
+def test_only_a_client_that_asks_for_the_socket_is_offered_it(store: Store) -> None:
+    with tallystick.sync.connect(store.folder, timeout_s=60) as client:
+        client.agent("x").append(ops.increment("/n"))
+        with grpc.insecure_channel(grpc_address(socket_path(store.folder))) as channel:
+            calls = calls_pb2_grpc.CallServiceStub(channel).Calls
+            assert list(calls(iter([calls_pb2.CallsRequest(wants_frames=True)]), timeout=PROGRAM_S)) == []
+            (offer,) = calls(iter([calls_pb2.CallsRequest(wants_socket=True)]), timeout=PROGRAM_S)
+    assert offer.frames.address == "unix:frames"
 
 
 HOLD_LEASE = """

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
+import threading
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,14 +16,17 @@ import pytest
 
 from tallystick.errors import NoLeader, Undecided
 from tallystick_node.consensus.interfaces import CommittedEntry
+from tallystick_node.consensus.limits import LOOP_SYNC_BYTES
 from tallystick_node.consensus.proposals import Applied
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.consensus.runner import Runner
+from tallystick_node.consensus.sync_thread import SyncThread
 from tallystick_node.sim.disk import SimFiles
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.files import RealFiles
-from tallystick_node.storage.journal.journal import Journal
+from tallystick_node.storage.journal.journal import Flush, Journal
 from tests.unit.consensus.helpers import TUNING, Clock, Group, Member, RecordingMachine, append, voters
+from tests.wait import until
 
 
 class BuggyMachine(RecordingMachine):
@@ -116,6 +120,58 @@ def test_a_member_alone_commits_at_once() -> None:
     member.settle()  # no time passes
     assert member.verdicts() == {b"p" * 16: Applied(b"x")}
     assert not member.replica.has_work
+
+
+def test_a_member_alone_commits_in_the_cycle_of_the_sync_but_not_before_it() -> None:
+    member = _alone(RecordingMachine())
+    member.replica.propose(b"p" * 16, b"x")
+    flush = member.replica.step().flush
+    member.replica.commit_synced()
+    member.replica.apply()
+    assert (member.raft.commit_index, member.verdicts()) == (member.journal.last_index - 1, {})
+    member.sync(flush)
+    member.replica.commit_synced()
+    member.replica.apply()
+    assert member.verdicts() == {b"p" * 16: Applied(b"x")}
+    assert not member.replica.has_work
+
+
+def test_a_member_alone_lets_no_callers_wait_for_further_ones() -> None:
+    member = _alone(RecordingMachine())
+    for first in (0, 4):
+        for number in range(first, first + 4):
+            member.replica.propose(number.to_bytes(16), b"x")
+        member.settle()  # no time passes
+        assert len(member.verdicts()) == 4
+
+
+@pytest.mark.parametrize("may_block", [True, False])
+async def test_a_node_alone_syncs_small_writes_on_its_loop_if_it_may(
+    monkeypatch: pytest.MonkeyPatch, *, may_block: bool
+) -> None:
+    files, on_loop = SimFiles(random.Random(1)), []
+    journal = Journal.open(files, Path("/journal"))
+    write_flush = journal.write_flush
+
+    def noting(flush: Flush) -> None:
+        on_loop.append(threading.current_thread() is threading.main_thread())
+        write_flush(flush)
+
+    monkeypatch.setattr(journal, "write_flush", noting)
+    clock = asyncio.get_running_loop().time
+    replica = Replica("a", voters("a"), journal, RecordingMachine(), tuning=TUNING, clock=clock, rng=random.Random(1))
+    runner = Runner(replica, journal, clock, open_syncer=lambda: SyncThread(lambda: 0.0), may_block=may_block)
+    running = asyncio.create_task(runner.run(_NoTransport()))
+    await until(lambda: replica.raft.is_leader and replica.raft.has_committed_in_term)
+    commands = [b"small", b"x" * LOOP_SYNC_BYTES, b"last"]
+    for command in commands:
+        assert await runner.propose(command, 30.0) == command
+    assert on_loop[-3:] == [may_block, False, may_block]
+    files.crash()
+    runner.stop()
+    await running
+    kept = Journal.open(files, Path("/journal"))
+    assert kept.entry(kept.last_index).data.endswith(b"last")
 
 
 def test_a_full_disk_is_tried_again_with_the_same_entries() -> None:

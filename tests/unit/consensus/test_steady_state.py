@@ -163,6 +163,29 @@ def test_a_leader_counts_the_same_answers(letters: Letters, commit_index: int) -
     assert with_it[5] == commit_index
 
 
+def _alone(*, steady_state: bool) -> list[object]:
+    """The state of the only member after each of its cycles."""
+    member = Member("", tuning=replace(TUNING, steady_state=steady_state))
+    member.settle()
+    member.wait(2.0)
+    states: list[object] = []
+    for number in range(3):
+        member.replica.propose(number.to_bytes(16, "big"), b"x")
+        read = member.replica.begin_read()
+        states += [
+            (_state(member, member.cycle()), member.verdicts(), member.replica.take_read() == read) for _ in "ab"
+        ]
+        member.replica.end_read()
+    assert member.machine.commands.count(b"x") == 3
+    return states
+
+
+def test_the_only_member_decides_the_same(steady_steps: Counter[str]) -> None:
+    with_it = _alone(steady_state=True)
+    assert steady_steps["leader"] >= 6
+    assert with_it == _alone(steady_state=False)
+
+
 def _unanswered(*, steady_state: bool) -> str:
     """All that a leader sends while nobody answers, step by step."""
     member = Member(tuning=replace(TUNING, steady_state=steady_state))

@@ -72,6 +72,7 @@ class EntryIndex:
         self.base_index, self.base_term = index, term
 
     def _slot(self, index: int) -> int:
-        if not self.base_index < index <= self.last_index:
+        slot = index - self.base_index - 1
+        if not 0 <= slot < len(self._terms):
             raise IndexError(f"entry {index} does not exist: the log has {self.base_index + 1} to {self.last_index}")
-        return index - self.base_index - 1
+        return slot
