@@ -14,7 +14,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 SOURCES: Final = ("client/tallystick", "node/tallystick_node", "examples")
-SKIPPED: Final = re.compile(r"_pb2|/sim/|tallystick/sync\.py")
+SKIPPED: Final = re.compile(r"_pb2|/sim/|tallystick/sync\.py|twins\.py")
 """Generated code, and the simulation's own messages."""
 
 PLAIN: Final = {

@@ -31,8 +31,9 @@ def generate_proto(out: Path) -> None:
 
 def generate_sync(out: Path) -> None:
     """Writes the blocking client and the blocking cluster, derived from the signatures of the asyncio ones."""
-    for script, name in (("generate_sync", "sync.py"), ("generate_sync_cluster", "testing/sync_cluster.py")):
-        command = [sys.executable, "-m", f"scripts.{script}"]
+    scripts = dict.fromkeys(("sync.py", "_blocking/twins.py", "_blocking/context_twins.py"), "generate_sync")
+    for name, script in {**scripts, "testing/sync_cluster.py": "generate_sync_cluster"}.items():
+        command = [sys.executable, "-m", f"scripts.{script}", name]
         text = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
         target = out / "tallystick" / name
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from tallystick import steps as steps
     from tallystick import sync as sync
     from tallystick._client import Client as Client
-    from tallystick._client import connect as connect
     from tallystick._cluster.members import Members as Members
+    from tallystick._connect import connect as connect
     from tallystick._model.causality import CausalRelation as CausalRelation
     from tallystick._model.causality import ChangedContext as ChangedContext
     from tallystick._model.causality import ChangedLog as ChangedLog
@@ -185,8 +185,9 @@ if TYPE_CHECKING:
 # Each is imported on first use, so that programs that need only the errors, such as the node, do not load gRPC.
 _SUBMODULES: Final = frozenset({"contexts", "history", "ops", "schemas", "secrets", "steps", "sync"})
 _EXPORTS: Final = (
-    ("tallystick._client", "Client connect"),
+    ("tallystick._client", "Client"),
     ("tallystick._cluster.members", "Members"),
+    ("tallystick._connect", "connect"),
     ("tallystick._model.causality", "CausalRelation ChangedContext ChangedLog ChangeKind Changes Comparison Evidence"),
     ("tallystick._model.causality", "LogPoint Observed ObservedContext ObservedLog"),
     ("tallystick._model.cursor", "Cursor"),

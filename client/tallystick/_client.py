@@ -1,9 +1,9 @@
-"""The client of a cluster: `connect` and `Client`."""
+"""The client of a cluster, which `connect` creates."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
@@ -12,7 +12,6 @@ from tallystick._cluster.listings import list_agents, list_leases, list_namespac
 from tallystick._cluster.members import Members
 from tallystick._cluster.status import read_any_status, read_status, read_statuses
 from tallystick._encryption.store_keys import StoreKeys, store_keys_of
-from tallystick._folder.files import folder_from
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
 from tallystick._model.json import JSONLike, check_text
@@ -21,7 +20,7 @@ from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.endpoint import DEFAULT_ENDPOINTS, Endpoint, Endpoints, parse_address
+from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
 from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.tls import TLS, Certificates
@@ -38,7 +37,6 @@ from tallystick.causality.queries import changed, compare, watch_changed
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
-from tallystick.contexts.writer_ids import WriterIdClient
 from tallystick.errors import Invalid
 from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.leases.renewals import Renewals
@@ -62,90 +60,14 @@ from tallystick.workflows.values import RunInfo, ScheduleInfo
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
+    from tallystick._folder.early_start import EarlyStart
     from tallystick._model.cursor import Cursor
     from tallystick.contexts.context import Context
     from tallystick.contexts.stored_context import StoredContext
+    from tallystick.contexts.writer_ids import WriterIdClient
 
 
-DEFAULT_NAMESPACE: Final = "default"
-DEFAULT_TIMEOUT_S: Final = 10.0
 STATUS_TIMEOUT_S: Final = 2.0
-
-
-def connect(
-    endpoints: str | Path | Sequence[str] | None = None,
-    *,
-    namespace: str | None = None,
-    tls: TLS | None = None,
-    token: str | Path | Callable[[], str] | None = None,
-    consistency: Consistency = Consistency.LINEARIZABLE,
-    timeout_s: float = DEFAULT_TIMEOUT_S,
-    actor: str = "",
-    data_folder: str | Path | None = None,
-    pinned: bool = False,
-    schemas: Iterable[SchemaKnowledge] = (),
-    observe: bool | Literal["task"] = True,
-    tracing: bool = False,
-    store_key: str | bytes | None = None,
-    store_old_key: str | bytes | None = None,
-    secrets: Iterable[SecretSource | SubjectKeys] = (),
-    redact: bool = False,
-) -> Client:
-    """Create a client of one namespace. It connects with its first call.
-
-    Example:
-        client = tallystick.connect("./agents")  # a store in this folder; no server is needed
-
-    Args:
-        endpoints: a folder of this machine, as a `Path` or as text that begins with `/`, `./`, `../` or `~/`; or
-            addresses `host:port`, in a list or separated by commas; one is enough to find the leader. None: those of
-            the variable `TALLYSTICK_ENDPOINTS`, or else of `tallystick dev`, as for the command line.
-        namespace: the namespace of the agents and contexts. None: "default"; without `endpoints`, that of the variable
-            `TALLYSTICK_NAMESPACE`, if it is set.
-        tls: the certificates; None: plaintext connections.
-        token: a token or JWT as text, the `Path` of a file with one, or a function that returns one. Needs `tls`, and
-            implies `pinned`. A file is read again when it changes; a function, on a thread, when its token is refused.
-        consistency: the default consistency of reads.
-        timeout_s: the default time limit of a call, retries included.
-        actor: the name of the writer, stored with each mutation.
-        data_folder: the folder for local copies of contexts; None: in memory.
-        pinned: use only these endpoints, not the ones that nodes report; for inspecting a single node.
-        schemas: upcasters, and the schema versions that this program supports without one (`tallystick.schemas`).
-        observe: record in each mutation which logs and contexts this client has read. `"task"`: those that the current
-            task has read, or the current thread with `tallystick.sync`, for requests that share a client.
-        tracing: give calls within an OpenTelemetry span their own spans, which nodes continue. Needs the extra `otel`.
-        store_key: encrypts outboxes, local copies of contexts and a store in a folder: 32 bytes, also in Base64 or hex.
-            Plain ones are converted when they are opened. None: that of `TALLYSTICK_STORE_KEY`, if set; "plain": none.
-        store_old_key: stores that have this key get `store_key` instead. None: that of `TALLYSTICK_STORE_OLD_KEY`.
-        secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
-        redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
-
-    Raises:
-        Invalid: an endpoint is not a valid address, the timeout is not above 0, or the upcasters have a gap.
-    """
-    if endpoints is None:
-        endpoints = os.environ.get("TALLYSTICK_ENDPOINTS") or DEFAULT_ENDPOINTS
-        namespace = namespace or os.environ.get("TALLYSTICK_NAMESPACE")
-    folder = folder_from(endpoints)
-    return Client(
-        _addresses_of(endpoints) if folder is None else [str(folder)],
-        namespace=DEFAULT_NAMESPACE if namespace is None else namespace,
-        tls=tls,
-        token=token,
-        consistency=consistency,
-        timeout_s=timeout_s,
-        actor=actor,
-        data_folder=data_folder,
-        pinned=pinned,
-        schemas=schemas,
-        observe=observe,
-        folder=folder,
-        tracing=tracing,
-        store_key=store_key,
-        store_old_key=store_old_key,
-        secrets=secrets,
-        redact=redact,
-    )
 
 
 class Client:
@@ -172,12 +94,13 @@ class Client:
         store_old_key: str | bytes | None = None,
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
+        early: EarlyStart | None = None,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
         bearer = _token_of(token, tls, folder)
         keys, entries = store_keys_of(store_key, store_old_key), _secret_entries(secrets)
         runtime = outside or SystemEnvironment()
-        pool = _endpoints_of(addresses, tls, bearer, folder, runtime, pinned=pinned, keys=keys)
+        pool = _endpoints_of(addresses, tls, bearer, folder, runtime, pinned=pinned, keys=keys, early=early)
         versions = SchemaVersionCache(KnownSchemas(schemas))
         calls = _traced_calls() if tracing else Calls
         observing = _trackers(observe)
@@ -199,7 +122,6 @@ class Client:
         self._actor = actor
         self._questions = Questions(self._calls, namespace, self.agent)
         self._workflows = WorkflowStore(self._calls, namespace, actor)
-        self._writers = WriterIdClient(self._calls, namespace=namespace, actor=actor)
         self._data_folder = Path(data_folder) if data_folder is not None else None
 
     def __repr__(self) -> str:
@@ -830,6 +752,12 @@ class Client:
         self._calls.use_loop()
         await shield(self._close())
 
+    @cached_property
+    def _writers(self) -> WriterIdClient:
+        from tallystick.contexts.writer_ids import WriterIdClient  # imports pycrdt, which few programs need
+
+        return WriterIdClient(self._calls, namespace=self._namespace, actor=self._actor)
+
     def _worker(self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any) -> Worker:
         return Worker(self._workflows, workflows, blocking=blocking, **options)
 
@@ -916,6 +844,7 @@ def _endpoints_of(
     *,
     pinned: bool,
     keys: StoreKeys,
+    early: EarlyStart | None,
 ) -> Endpoints:
     """Return a client's endpoints. With a token it stays on them, since nodes name their ports for certificates."""
     certificates = Certificates(tls) if tls is not None else None
@@ -924,13 +853,7 @@ def _endpoints_of(
         if folder is not None and address == str(folder):
             from tallystick._folder.endpoint import FolderEndpoint
 
-            return FolderEndpoint(folder, runtime, keys)
+            return FolderEndpoint(folder, runtime, keys, early)
         return Endpoint(address, certificates, runtime, token)
 
     return Endpoints(addresses, make, runtime.rng, pinned=pinned or folder is not None or token is not None)
-
-
-def _addresses_of(endpoints: str | Path | Sequence[str]) -> list[str]:
-    """Return each endpoint as `host:port`. Raises `Invalid` if one is not an address."""
-    texts = str(endpoints).split(",") if isinstance(endpoints, str | Path) else endpoints
-    return [parse_address(text) for text in texts if text.strip()]

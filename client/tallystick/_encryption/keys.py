@@ -10,9 +10,6 @@ import os
 import re
 from typing import Final
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 OVERHEAD_BYTES: Final = NONCE_BYTES + 16
@@ -77,7 +74,10 @@ class Cipher:
     """AES-256-GCM with a random nonce before each message. A key is good for 2**32 messages."""
 
     def __init__(self, key: bytes) -> None:
-        self._aes = AESGCM(key)
+        from cryptography.exceptions import InvalidTag  # It takes a while to import, and plain stores don't need it.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        self._aes, self._invalid_tag = AESGCM(key), InvalidTag
 
     def encrypt(self, plain: bytes, bound_to: bytes = b"") -> bytes:
         """Return the message, which can only be decrypted with the same `bound_to`."""
@@ -90,5 +90,5 @@ class Cipher:
             return None
         try:
             return self._aes.decrypt(message[:NONCE_BYTES], message[NONCE_BYTES:], bound_to)
-        except InvalidTag:
+        except self._invalid_tag:
             return None

@@ -79,6 +79,11 @@ def wrong_key(path: Path, problem: str, advice: str | None = None) -> Denied:
     return Denied(f"{path} {problem}", reason=Reason.WRONG_KEY, metadata={"path": str(path)}, advice=advice)
 
 
+def has_store_keys(key: object, old: object) -> bool:
+    """Return whether `store_keys_of` has anything to read, in these arguments or in the variables."""
+    return key is not None or old is not None or KEY_VARIABLE in os.environ or OLD_KEY_VARIABLE in os.environ
+
+
 def store_keys_of(key: str | bytes | None = None, old: str | bytes | None = None) -> StoreKeys:
     """Return the keys of these arguments, or else of the variables.
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tallystick._encryption.store_keys import NO_KEYS, StoreKeys, wrong_key
+from tallystick._folder.early_start import EarlyStart
 from tallystick._folder.files import (
     CLIENTS_NAME,
     FRAMES_NAME,
@@ -40,13 +41,18 @@ _POLL_S: Final = 0.005
 class FolderEndpoint(Endpoint):
     """The node of a folder. While it is open, it holds the lock that keeps the node running."""
 
-    def __init__(self, folder: Path, runtime: Environment, keys: StoreKeys = NO_KEYS) -> None:
+    def __init__(
+        self, folder: Path, runtime: Environment, keys: StoreKeys = NO_KEYS, early: EarlyStart | None = None
+    ) -> None:
         super().__init__(str(folder), None, runtime)
         self._folder = folder
         self._keys = keys
         self._socket = socket_name(keys.key)
         self._lock: LockFile | None = None
         self._starting: asyncio.Task[None] | None = None
+        self._early = early
+        if early is not None:
+            early.node.detach()
 
     @property
     def target(self) -> str:
@@ -100,20 +106,24 @@ class FolderEndpoint(Endpoint):
             self._starting.cancel()
             await asyncio.wait((self._starting,))
         await super().close()
-        if self._lock is not None:
-            self._lock.close()
+        early, self._early = self._early, None
+        locks = [lock for lock in (self._lock, early and early.lock) if lock is not None]
+        for lock in locks:
+            lock.close()
+        if locks:
             with suppress(OSError):  # the folder is gone
-                await self._wait_ended()
+                await self._wait_ended(early)
 
     def _frame_options(self) -> FrameOptions | None:
         if self._runtime.transport is not Transport.TCP:
             return None
         return FrameOptions(self.address, socket=socket_path(self._folder, FRAMES_NAME))
 
-    async def _wait_ended(self) -> None:
+    async def _wait_ended(self, early: EarlyStart | None = None) -> None:
+        """Wait until the node has ended, unless other clients use it. One that was just started has no lock yet."""
         node, end_s = LockFile(self._folder / NODE_NAME), self._runtime.clock() + END_S
         try:
-            while not node.try_lock(fcntl.LOCK_EX):
+            while (early is not None and early.is_running) or not node.try_lock(fcntl.LOCK_EX):
                 if self._runtime.clock() > end_s or has_clients(self._folder):
                     return
                 await asyncio.sleep(_POLL_S)
@@ -125,6 +135,7 @@ class FolderEndpoint(Endpoint):
         try:
             while not await self._try_start():  # noqa: ASYNC110 - it waits for other processes
                 await asyncio.sleep(_POLL_S)
+            self._drop_early()
         except OSError as error:
             raise unusable(self._folder, error) from error
         except Denied:
@@ -167,9 +178,16 @@ class FolderEndpoint(Endpoint):
 
     def _release_lock(self) -> None:
         """Let a node end that this client cannot use."""
+        self._drop_early()
         if self._lock is not None:
             self._lock.close()
             self._lock = None
+
+    def _drop_early(self) -> None:
+        if self._early is not None:
+            self._early.lock.close()
+            self._early.node.close()
+            self._early = None
 
     async def _hold_lock(self) -> None:
         """Take the shared lock of clients. A node that is ending has the exclusive one until its process is gone."""
@@ -187,7 +205,8 @@ class FolderEndpoint(Endpoint):
 
     async def _start_node(self, path: str) -> None:
         deadline_s = self._runtime.clock() + START_S
-        node = NodeStart(self._folder, self._keys)
+        early = self._early
+        node = early.node if early is not None and early.is_running else NodeStart(self._folder, self._keys)
         try:
             while not answers(path):
                 failure = node.failure()
@@ -196,8 +215,12 @@ class FolderEndpoint(Endpoint):
                 if self._runtime.clock() > deadline_s:
                     raise _not_started(self._folder, f"the node of {self._folder} has not started in {START_S:.0f} s")
                 await asyncio.sleep(_POLL_S)
+        except TallystickError:
+            self._drop_early()
+            raise
         finally:
-            node.close()
+            if early is None or node is not early.node:  # `close` waits for that one if this start is cancelled
+                node.close()
 
 
 def _mark_retrieved(starting: asyncio.Task[None]) -> None:

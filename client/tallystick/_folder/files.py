@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import os
 import socket
 import stat
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -148,6 +146,9 @@ def grpc_address(path: str) -> str:
 
 def _short_link(folder: Path) -> Path:
     """Create a link to the folder, below a folder of this user alone."""
+    import hashlib  # Few paths are that long, and the start of a node waits for the imports of this module.
+    import tempfile
+
     base = min(tempfile.gettempdir(), "/tmp", key=len)  # noqa: S108 - the folder is checked below
     links = Path(base) / f"tallystick-{os.geteuid()}"
     make_private_folder(links)

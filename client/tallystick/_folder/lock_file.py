@@ -39,7 +39,8 @@ def has_clients(folder: Path) -> bool:
     """Return whether programs use a store. False if its node is ending, which has the lock of clients alone."""
     lock = LockFile(folder / CLIENTS_NAME)
     try:
-        return lock.try_lock(fcntl.LOCK_SH) and not lock.try_lock(fcntl.LOCK_EX)
+        # The node may take the lock between two of these steps, so the shared one is tried last.
+        return not lock.try_lock(fcntl.LOCK_EX) and lock.try_lock(fcntl.LOCK_SH)
     finally:
         lock.close()
 

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 from typing import Final
 
@@ -46,6 +47,8 @@ class NodeStart:
         finally:
             os.close(writing)
             os.close(given)
+        self.close: Final = weakref.finalize(self, _close, self._reading, self._process)
+        """Stop listening to the node, which continues. Further calls do nothing."""
 
     def failure(self) -> TallystickError | None:
         """Return why the node ended, or None while it is starting or serves."""
@@ -57,10 +60,14 @@ class NodeStart:
         self._process.poll()
         return _failure(self._folder, self._text.decode(errors="replace").strip())
 
-    def close(self) -> None:
-        """Stop listening to the node, which continues."""
-        os.close(self._reading)
+    def detach(self) -> None:
+        """Wait for the end of the first process, so that the program does not find it among its children."""
         self._process.wait()
+
+
+def _close(reading: int, process: subprocess.Popen[bytes]) -> None:
+    os.close(reading)
+    process.wait()
 
 
 def _pipe_with(message: bytes) -> int:
@@ -77,9 +84,8 @@ def _python() -> str:
     Raises:
         Unavailable: this program does not run in a plain Python, and would only start itself.
     """
-    from multiprocessing import spawn  # takes a while, and is needed only here
-
-    found = os.fsdecode(spawn.get_executable() or "")
+    spawn = sys.modules.get("multiprocessing.spawn")  # It takes a while to import, and `set_executable` does that.
+    found = os.fsdecode((sys.executable if spawn is None else spawn.get_executable()) or "")
     if found and not (getattr(sys, "frozen", False) and found == sys.executable):
         return found
     problem = "no Python to start the node with: name one with `multiprocessing.set_executable`"

@@ -13,6 +13,7 @@ from typing import Final
 
 from tallystick._model.brief import brief, brief_fields
 from tallystick._model.causality import Observed
+from tallystick._model.consistency import Consistency as Consistency
 from tallystick._model.fields import Fields
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.pickled import reads_older_pickles
@@ -24,17 +25,6 @@ MAIN: Final = "main"
 
 STATE: Final = "state"
 """The kind of mutations that only change the state. Others are events; of these, a completed step may change it too."""
-
-
-class Consistency(enum.StrEnum):
-    """Consistency of a read."""
-
-    LINEARIZABLE = "linearizable"
-    """Includes every write that was acknowledged before the read began."""
-    SESSION = "session"
-    """Includes at least what this client has written and read. Any node that has applied that can answer."""
-    LOCAL = "local"
-    """Some earlier state, returned at once by any node."""
 
 
 @dataclass(frozen=True, slots=True)

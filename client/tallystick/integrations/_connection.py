@@ -20,7 +20,8 @@ from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from tallystick._blocking.caller_thread import running_loop
 from tallystick._blocking.portal import Portal
-from tallystick._client import Client, connect
+from tallystick._client import Client
+from tallystick._connect import connect
 from tallystick.errors import Invalid
 from tallystick.sync import SyncClient
 

@@ -15,7 +15,6 @@ import click
 import uvloop
 
 from tallystick._util.extras import install_advice
-from tallystick_node.cli import logs
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.grpc_log import log_grpc_messages
 from tallystick_node.cli.storage_access import master_key, storage_exit_code
@@ -26,6 +25,7 @@ from tallystick_node.config.tls_files import check_tls_files
 from tallystick_node.config.values import ConfigError, NodeConfig
 from tallystick_node.config.variable_checks import TEST_MACHINE, unknown_names
 from tallystick_node.host.system import ParentExitedError, exit_with_parent, harden_process
+from tallystick_node.runtime import logs
 from tallystick_node.storage.encryption.errors import KeyUnavailableError
 from tallystick_node.storage.encryption.node_keys import MasterKeys
 from tallystick_node.storage.encryption.recovery_key import read_public_half

@@ -19,9 +19,9 @@ from tallystick._util.printable import one_line
 from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S
 from tallystick_node.cli.connection import Connection, connection_options, upcasters_option
-from tallystick_node.cli.logs import JsonFormatter, TextFormatter
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.python_objects import load_workflows
+from tallystick_node.runtime.logs import JsonFormatter, TextFormatter
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _KILLED_BY: Final = 128

@@ -1,7 +1,7 @@
 """A thread for journal syncs, and their times for the metrics.
 
-On a fast disk, a thread pool would cost more than the sync itself. Even the change to one thread and back costs as much,
-so a caller that has nothing else to do meanwhile may let the sync run on the event loop.
+On a fast disk, a thread pool would cost more than the sync itself. Even the change to one thread and back costs as
+much, so a caller that has nothing else to do meanwhile may let the sync run on the event loop.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import gc
 import json
 import logging
 import os
@@ -30,6 +31,7 @@ def main() -> None:
     """Run the node of the folder that is the first argument. The client's process is not its parent."""
     if os.fork():
         os._exit(0)
+    gc.disable()  # Imports create many objects, and hardly any garbage.
     os.umask(0o077)
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC reads them when it is loaded
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -72,9 +74,11 @@ def _run(folder: Path, keys: StoreKeys) -> None:
     sign.claim()
     # The import takes most of the time until the node serves. It comes after the claim, so that of two nodes that start
     # on different machines, one sees the other's sign.
-    from tallystick_node.cli import logs
     from tallystick_node.folder.process import LogFile, run
+    from tallystick_node.runtime import logs
 
+    gc.freeze()
+    gc.enable()
     log_file = LogFile(folder)
     log_file.open()
     logs.set_up("info", "json")

@@ -32,7 +32,6 @@ from tallystick._folder.limits import LOG_BYTES, RENEW_S, SILENT_S
 from tallystick._folder.lock_file import LockFile
 from tallystick.errors import Reason, Unavailable
 from tallystick_node.config.values import Member, NodeConfig
-from tallystick_node.folder.keys import check_encrypted, decrypt_if_asked, master_keys
 from tallystick_node.folder.sign_of_life import SignOfLife
 from tallystick_node.runtime.node import Node
 from tallystick_node.runtime.serving import serve
@@ -54,8 +53,12 @@ def run(folder: Path, sign: SignOfLife, log_file: LogFile, keys: StoreKeys = NO_
     _check_socket(folder, address)
     if not sign.is_own:  # nodes that started on two machines at once: the last to write its sign has the folder
         raise sign.taken_error()
-    data, masters = folder / DATA_NAME, master_keys(keys)
-    decrypt_if_asked(data, keys)
+    data, masters = folder / DATA_NAME, None
+    if keys.opening:
+        from tallystick_node.folder.keys import check_encrypted, decrypt_if_asked, master_keys  # loads cryptography
+
+        masters = master_keys(keys)
+        decrypt_if_asked(data, keys)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         loop = runner.get_loop()
 
@@ -104,13 +107,13 @@ def _check_socket(folder: Path, path: str) -> None:
 class _FolderWatch:
     """Ends the node after its last client, and at once if the folder was moved, deleted or taken by another node.
 
-    It watches on a thread, since a network disk can block.
+    It watches on threads, since a network disk can block.
 
     In the latter cases the process exits without closing its files: it could write to a folder that is no longer its
     own. No acknowledged write is lost, as after a crash.
 
     Args:
-        stop: makes the node close its files and end; called on this thread.
+        stop: makes the node close its files and end; called on one of them.
     """
 
     def __init__(self, folder: Path, sign: SignOfLife, log_file: LogFile, stop: Callable[[], object]) -> None:
@@ -122,21 +125,26 @@ class _FolderWatch:
         self._renewed_s = time.monotonic()
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the threads."""
+        threading.Thread(target=self._stop_after_clients, name="clients", daemon=True).start()
         threading.Thread(target=self._run, name="folder", daemon=True).start()
 
+    def _stop_after_clients(self) -> None:
+        # Once this node has the lock alone, it keeps it until its process is gone, and new clients wait.
+        fcntl.flock(self._clients.fd, fcntl.LOCK_EX)
+        self._check_place()
+        self._stop()
+
+    def _check_place(self) -> None:
+        if not self._clients.is_at_its_path:
+            self._exit("it was moved or deleted")
+
     def _run(self) -> None:
-        is_ending = False
         while True:
             time.sleep(_LOOK_EVERY_S)
-            if not self._clients.is_at_its_path:
-                self._exit("it was moved or deleted")
+            self._check_place()
             self._renew_if_due()
             self._log_file.limit()
-            # Once this node has the lock alone, it keeps it until its process is gone, and new clients wait.
-            if not is_ending and self._clients.try_lock(fcntl.LOCK_EX):
-                is_ending = True
-                self._stop()
 
     def _renew_if_due(self) -> None:
         now_s = time.monotonic()

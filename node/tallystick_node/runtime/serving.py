@@ -58,7 +58,7 @@ async def serve(
         PortInUseError: another process listens on one of the addresses.
     """
     raise_open_files_limit()
-    signals, runs_again, ended = _Signals(), True, threading.Event()
+    signals, runs_again, is_first, ended = _Signals(), True, True, threading.Event()
     signals.listen_for_reload()
     frames = (config.client_frames_address, config.peer_frames_address)
     others = (config.http_address, config.health_address, config.token_address)
@@ -83,7 +83,8 @@ async def serve(
                     if config.peer_address is not None:  # clients of a store in a folder would start a second node
                         node.maintenance.allow_compaction(node.stop, compacted)
                     on_open(node)
-                    _freeze_existing_objects()
+                    _freeze_existing_objects(is_first=is_first)
+                    is_first = False
                     runs_again = await _run(node)
                     signals.node = None
                 if node.maintenance.compaction_id and not signals.came.is_set():
@@ -157,9 +158,10 @@ async def _run(node: Node) -> bool:
     return False
 
 
-def _freeze_existing_objects() -> None:
+def _freeze_existing_objects(*, is_first: bool) -> None:
     """Exclude existing objects (modules, settings, database tables) from garbage collection."""
-    gc.unfreeze()  # objects of a node that was replaced
+    if not is_first:
+        gc.unfreeze()  # objects of a node that was replaced
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)

@@ -75,6 +75,80 @@ def append_in_frames(client: tallystick.sync.SyncClient) -> int:
     return seqs[-1]
 
 
+CONNECT = """
+import os, sys, tallystick
+from tallystick import ops
+
+client = tallystick.sync.connect(sys.argv[1], timeout_s=60)
+print("connected", flush=True)
+exec(sys.stdin.read())
+"""
+APPEND = "print(client.agent('x').append(ops.increment('/n')).seq, flush=True)"
+
+
+def started_early(store: Store) -> subprocess.Popen[str]:
+    """Returns a program that has made no call yet, once its node serves."""
+    program = store.start(CONNECT)
+    assert program.stdout is not None
+    assert program.stdout.readline() == "connected\n"
+    until_sync(lambda: "node_started" in store.log(), within_s=PROGRAM_S)
+    return program
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["running", "killed"])
+def test_connect_starts_the_node_for_the_first_call(store: Store, *, is_killed: bool) -> None:
+    program = started_early(store)
+    if is_killed:
+        store.kill_node()
+        store.wait_ended()
+    assert program.communicate(f"{APPEND}\nclient.close()", timeout=PROGRAM_S) == ("1\n", "")
+    assert store.log().count('"node_started"') == 1 + is_killed
+    assert not (store.folder / ALIVE_NAME).exists()
+
+
+def test_a_client_that_is_closed_without_a_call_leaves_no_node_and_no_child(store: Store) -> None:
+    program = """
+import os, sys, tallystick
+
+client = tallystick.sync.connect(sys.argv[1])
+try:
+    os.waitpid(-1, os.WNOHANG)
+except ChildProcessError:
+    client.close()
+    print("closed")
+"""
+    assert store.run(program) == "closed"
+    store.wait_ended()
+    assert "node_stopped" in store.log()
+
+
+def test_a_fork_before_the_first_call_uses_the_client(store: Store) -> None:
+    program = """
+import asyncio, os, sys, tallystick
+from tallystick import ops
+
+async def work():
+    async with client:
+        print((await client.agent("x").append(ops.increment("/n"))).seq, flush=True)
+
+client = tallystick.connect(sys.argv[1], timeout_s=60)
+if os.fork():
+    os.wait()
+asyncio.run(work())
+"""
+    assert store.run(program).split() == ["1", "2"]
+
+
+def test_the_first_call_says_why_the_node_that_connect_started_has_failed(store: Store) -> None:
+    assert store.run(COUNT) == "1"
+    (journal,) = (store.folder / "data" / "journal").iterdir()
+    content = journal.read_bytes()
+    journal.write_bytes(bytes([content[0] ^ 1]) + content[1:])
+    out, errors = store.start(CONNECT).communicate(APPEND, timeout=PROGRAM_S)
+    assert out == "connected\n"
+    assert "is damaged at byte" in errors
+
+
 def test_only_a_client_that_asks_for_the_socket_is_offered_it(store: Store) -> None:
     with tallystick.sync.connect(store.folder, timeout_s=60) as client:
         client.agent("x").append(ops.increment("/n"))

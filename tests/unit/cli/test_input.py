@@ -19,12 +19,12 @@ from tallystick_node.cli import json_input
 from tallystick_node.cli.agent.edit import _from_file
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json, read_value
-from tallystick_node.cli.logs import TextFormatter
 from tallystick_node.cli.output import clock, relative, time_cell
 from tallystick_node.cli.python_objects import load_upcasters
 from tallystick_node.cli.schema import _schema
 from tallystick_node.cli.units import find_time
 from tallystick_node.cli.whole_file import replacing
+from tallystick_node.runtime.logs import TextFormatter
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,11 @@ from click.testing import CliRunner
 
 from tallystick.errors import Corrupt, NoLeader, NotFound, TallystickError, Undecided
 from tallystick_node.cli import errors as exits
-from tallystick_node.cli import logs, main
+from tallystick_node.cli import main
 from tallystick_node.cli.errors import ExitCode
 from tallystick_node.config.settings import ENVIRONMENT_PREFIX, SETTINGS
 from tallystick_node.config.values import ConfigError
+from tallystick_node.runtime import logs
 from tests.support.processes import has_ended
 from tests.wait import until_sync
 

@@ -30,8 +30,11 @@ def _loaded(code: str, names: str) -> set[str]:
         ("import tallystick_node.contexts.worker.__main__", f"{LATER} grpc click"),
         ("import tallystick_node.cli.status, tallystick_node.cli.agent", "pysyncobj pycrdt sqlite3 uvloop"),
         ("import tallystick_node.cli", f"{LATER} grpc asyncio pysyncobj pycrdt sqlite3 uvloop"),
+        ("import tallystick_node.folder.process", f"{LATER} click pycrdt tallystick_node.folder.keys"),
+        ("from tallystick import connect, sync; sync.connect", "asyncio grpc google.protobuf"),
+        ("import tallystick; tallystick.sync.connect('node-1:7420').agent('a')", "pycrdt cryptography"),
     ],
-    ids=["node", "worker", "client's commands", "help"],
+    ids=["node", "worker", "client's commands", "help", "folder's node", "before connecting", "blocking client"],
 )
 def test_no_start_loads_what_it_may_never_need(code: str, names: str) -> None:
     assert _loaded(code, names) == set()

@@ -39,7 +39,7 @@ NO_WRITES = {
 
 def calls_without_a_key() -> set[str]:
     found = set()
-    for class_name, cls in vars(sync).items():
+    for class_name, cls in inspect.getmembers(sync):
         owner = class_name.removeprefix("Sync")
         if owner == class_name or not inspect.isclass(cls) or owner in LOCAL_CLASSES.split():
             continue

@@ -94,9 +94,8 @@ def generator() -> ModuleType:
 @pytest.mark.slow
 def test_the_twin_is_fresh_and_rendering_is_deterministic() -> None:
     module = generator()
-    text = module.render()
-    assert text == (ROOT / "client" / "tallystick" / "sync.py").read_text()
-    assert text == module.render()
+    for path in module.FILES:
+        assert module.render(path) == (ROOT / "client" / "tallystick" / path).read_text()
 
 
 @pytest.mark.slow
@@ -107,8 +106,9 @@ def test_a_new_method_gets_a_twin(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     new = '    async def nap(self, *, for_s: float = 1.0) -> Revision:\n        """Naps."""\n        raise OSError\n\n'
     agent.write_text(agent.read_text().replace("    async def delete(", f"{new}    async def delete(", 1))
     monkeypatch.setattr(module, "PACKAGE", package)
-    assert "def nap(self, *, for_s: float = 1.0) -> Revision:" in module.render()
-    assert "self._portal.run(self._inner.nap(for_s=for_s))" in module.render()
+    text = module.render(module.TWINS)
+    assert "def nap(self, *, for_s: float = 1.0) -> Revision:" in text
+    assert "self._portal.run(self._inner.nap(for_s=for_s))" in text
 
 
 def function_of(member: object) -> Callable[..., object]:
@@ -120,7 +120,7 @@ def function_of(member: object) -> Callable[..., object]:
 def returned(function: Callable[..., object]) -> object:
     """The type that it returns. (`get_type_hints` would read the parameters too, some of which are recursive.)"""
     late = {"Context": tallystick.Context, "StoredContext": tallystick.contexts.StoredContext}
-    late["Client"] = tallystick.Client
+    late |= {"Client": tallystick.Client, "SyncContext": sync.SyncContext, "SyncStoredContext": sync.SyncStoredContext}
     alone = SimpleNamespace(__annotations__={"return": function.__annotations__["return"]})
     return get_type_hints(alone, {**vars(inspect.getmodule(function)), **late})["return"]
 
@@ -152,10 +152,10 @@ def test_signatures_match(original: type[object], twin: type[object]) -> None:
             assert get_args(returns)[0] == get_args(expected)[0]
         else:
             name_of_twin = f"Sync{getattr(expected, '__name__', '')}"
-            if name_of_twin in vars(sync) and get_args(expected):
-                assert returns == vars(sync)[name_of_twin][get_args(expected)]
+            if hasattr(sync, name_of_twin) and get_args(expected):
+                assert returns == getattr(sync, name_of_twin)[get_args(expected)]
             else:
-                assert returns == vars(sync).get(name_of_twin, expected)
+                assert returns == getattr(sync, name_of_twin, expected)
 
 
 def test_connect_has_the_same_parameters() -> None:

@@ -13,8 +13,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import IO, Final
 
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-
 from tallystick._encryption import sqlcipher
 from tallystick._os.private_files import open_private
 from tallystick_node.storage.disk_failures import forget_cached
@@ -247,6 +245,8 @@ def _convert_pages(path: Path, key: FileKey, target: DataKey | None) -> None:
 
 def _decrypted_pages(file: IO[bytes], key: FileKey) -> Iterator[bytes]:
     """Yield a plain database. No HMAC is checked, so that the damage is kept."""
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # Plain nodes start without it.
+
     start = sqlcipher.PLAIN_START
     while len(page := file.read(_PAGE_BYTES)) == _PAGE_BYTES:
         content, reserved = page[len(start) : -_RESERVED_BYTES], page[-_RESERVED_BYTES:]

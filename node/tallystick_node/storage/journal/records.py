@@ -23,9 +23,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
 from tallystick._encryption.keys import NONCE_BYTES, OVERHEAD_BYTES
 from tallystick_node.storage.encryption.data_keys import ID_BYTES, FileKey
 
@@ -235,8 +232,11 @@ class RecordCipher:
     """
 
     def __init__(self, key: FileKey, file_header: bytes) -> None:
+        from cryptography.exceptions import InvalidTag  # It takes a while to import, and plain journals don't need it.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
         self.data_key_id: Final = key.salt[:ID_BYTES]
-        self._aes = AESGCM(key.key)
+        self._aes, self._invalid_tag = AESGCM(key.key), InvalidTag
         self._file_header = file_header
         self._nonces = _random_nonces()
 
@@ -252,7 +252,7 @@ class RecordCipher:
         bound_to = self._file_header + _PLACE.pack(offset, kind)
         try:
             return self._aes.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], bound_to)
-        except InvalidTag:
+        except self._invalid_tag:
             return None
 
 
