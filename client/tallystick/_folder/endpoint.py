@@ -107,7 +107,7 @@ class FolderEndpoint(Endpoint):
             await asyncio.wait((self._starting,))
         await super().close()
         early, self._early = self._early, None
-        locks = [lock for lock in (self._lock, early and early.lock) if lock is not None]
+        locks = [lock for lock in (self._lock, None if early is None else early.lock) if lock is not None]
         for lock in locks:
             lock.close()
         if locks:
