@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -182,7 +183,7 @@ def test_a_grant_that_cannot_be_used_is_void() -> None:
 def test_a_step_that_lasts_long_leaves_no_command_behind() -> None:
     """pysyncobj takes commands for a heartbeat's time only; one left there could be proposed twice, or after its caller
     was told that it was not. Taken out by `RaftCore._drop_late_commands`."""
-    group = Group("a")
+    group = Group("a", tuning=replace(TUNING, steady_state=False))  # The fast path has no such queue.
     member = group.members["a"]
     group.wait(2.0)
     member.replica.propose(b"p" * 16, b"x")
