@@ -55,6 +55,9 @@ class SimMachine:
         wrongly_damaged: error of a database that was found damaged without an injected fault; else empty.
     """
 
+    syncs_on_loop = False
+    """Whether syncs run on the event loop where they may. They take no time then, so no fault can hit one."""
+
     def __init__(self, name: str, loop: SimLoop, network: Network, rng: random.Random) -> None:
         self.name = name
         self.loop = loop
@@ -122,8 +125,6 @@ class SimMachine:
         self.files.can_sync = True
 
 
-_ON_LOOP_SHARE: Final = 0.5
-"""Share of the syncs that run on the event loop where they may. The others take time, so that faults can hit them."""
 _RUNNING_SHARE: Final = 0.5
 """Share of running flushes that had reached the disk when the process ended."""
 
@@ -155,7 +156,7 @@ class SimSyncer:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         machine = self._machine
         is_fast = machine.sync_s == QUICK_SYNC_S and not machine.is_stuck
-        if may_block and is_fast and machine.rng.random() < _ON_LOOP_SHARE:
+        if may_block and is_fast and machine.syncs_on_loop:
             _run(job, future)
         else:
             machine.sync(job, future)
