@@ -55,6 +55,8 @@ class Since(enum.IntEnum):
 
     CONTEXT_MAINTENANCE = 7
     """Nodes trim contexts, show the late edits that they kept aside, and take keys for versions and compactions."""
+    DEFERRED_BEGINS = 7
+    """The request that ends a step can also begin it, and release the lease."""
     EXACT_CONVERSION = 7
     """Nodes hand back or keep aside the late updates that they cannot convert exactly."""
     WORKFLOWS = 7

@@ -19,6 +19,7 @@ from unittest.mock import patch
 from tallystick import Client, Conflict, Consistency, MutationEvent, NotFound, Reason
 from tallystick._model import convert
 from tallystick._model.json import JSON, decode, encode
+from tallystick._model.owned_names import prefix_of_questions
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, step_pb2
 from tallystick_node.sim.clients import SimEnvironment
@@ -123,7 +124,18 @@ class _Namespace:
         return len(log.mutations)
 
     def AcquireLease(self, request):
-        return lease_pb2.AcquireLeaseResponse(lease={"epoch": 1, "ttl_ms": 10**9, "holder": request.holder})
+        lease = {"epoch": 1, "ttl_ms": 10**9, "holder": request.holder}
+        agent, steps = request.agent.agent, []
+        for name, step in sorted(self._logs.get(agent, _Log()).steps.items()):
+            if name.startswith(request.run_prefix):
+                kept = {key: getattr(step, key) for key in ("name", "attempt", "begun_seq", "ended_seq", "result")}
+                is_completed = step.status == step_pb2.STEP_STATUS_COMPLETED
+                steps.append({**kept, "is_completed": is_completed})
+                if name.endswith(".ended") and is_completed:
+                    break
+        has_questions = any(name.startswith(prefix_of_questions(agent)) for name in self._logs)
+        start = {"steps": steps, "has_all_steps": True, "has_questions": has_questions} if request.run_prefix else None
+        return lease_pb2.AcquireLeaseResponse(lease=lease, may_defer_begins=True, run_start=start)
 
     def ReleaseLease(self, _request):
         return lease_pb2.ReleaseLeaseResponse()
@@ -176,6 +188,8 @@ class _Namespace:
         return step_pb2.BeginStepResponse(step=step, granted=is_granted, may_change_state=True)
 
     def EndStep(self, request):
+        if request.begins:
+            self.BeginStep(step_pb2.BeginStepRequest(agent=request.agent, name=request.name, cause=request.cause))
         has_failed = request.HasField("error")
         return self._end(request, (), request.error if has_failed else None)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import check_text
-from tallystick._model.listings import QUESTIONS
+from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.log import MAIN
 from tallystick.v1 import common_pb2
 
 
@@ -26,6 +27,16 @@ def owned(name: str, owner: str) -> OwnedName:
 def owner_of(name: str) -> common_pb2.Owner | None:
     """Return the owner for a request with this name, or None."""
     return common_pb2.Owner(agent=name.owner) if isinstance(name, OwnedName) else None
+
+
+def prefix_of_pauses(agent: str, branch: str) -> str:
+    """Return the name prefix of the leases by which the pauses of a log signal."""
+    return f"{PAUSES}{digest_of([agent, branch or MAIN])}/"
+
+
+def pause_request(agent: str, branch: str) -> str:
+    """Return the name of the lease that is held while a pause of a log is asked for."""
+    return f"{prefix_of_pauses(agent, branch)}asked"
 
 
 def prefix_of_questions(agent: str | None) -> str:

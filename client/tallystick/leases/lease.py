@@ -83,6 +83,9 @@ class Lease:
         self._is_lost = False
         self._over = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
+        self._may_defer_begins = False
+        self._run_prefix = ""
+        self._run_start: lease_pb2.RunStart | None = None
         self.seen_epoch: int | None = None
         """An epoch during which a supervisor waited for the lease, or 0; None: no supervisor. If a holder released the
         lease as done since then, acquiring it raises `Conflict` (`LEASE_DONE`)."""
@@ -98,7 +101,7 @@ class Lease:
             raise
         self._keep()
         try:
-            self._fence.take(self, Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch))
+            self._fence.take(self, self._upkeep())
         except Invalid:  # another block of the same object was faster
             await self.__aexit__(None, None, None)
             raise
@@ -167,6 +170,28 @@ class Lease:
             Unavailable, Undecided: no majority answered; the lease is held until its time ends.
         """
         await self._renew(self._calls.renewals.renew_single, timeout_s)
+
+    def _upkeep(self) -> Upkeep:
+        return Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch, self._deferring_s)
+
+    def _deferring_s(self) -> float:
+        return self.remaining_s if self._may_defer_begins else 0.0
+
+    async def _enter_for_run(self, prefix: str) -> lease_pb2.RunStart | None:
+        """Enter the block. Return what the run with this prefix must know, or None if the node is an older one."""
+        self._run_prefix = prefix
+        await self.__aenter__()
+        start, self._run_start, self._run_prefix = self._run_start, None, ""
+        return start
+
+    def _was_released(self) -> None:
+        """Stop using and renewing the lease, since another request has released it."""
+        self._over.set()
+        self._fence.leave(self)
+        keeping, self._keeping = self._keeping, None
+        if keeping is not None:
+            keeping.cancel()
+        self._unlock_holder()
 
     @contextmanager
     def _renew_while_blocked(self) -> Iterator[None]:
@@ -304,6 +329,7 @@ class Lease:
             ttl_ms=round(min(self._ttl_s * 1000, 2**53)),  # fits the field; the node names its limit
             actor=self._actor,
             seen_epoch=self.seen_epoch or 0,
+            run_prefix=self._run_prefix,
         )
         await self._calls.background.settle(self._ref.agent)  # an earlier release may unlock the same holder name
         if self._calls.holders is not None:  # before it has the lease, so that it never seems dead
@@ -331,6 +357,8 @@ class Lease:
             ends_s = sent_s + info.ttl_ms / 1000
             if ends_s > clock() or clock() >= deadline_s:  # else the answer came too late for the lease to be usable
                 self._info, self._ttl_s, self._confirmed_s = info, info.ttl_ms / 1000, sent_s
+                self._may_defer_begins = answer.may_defer_begins
+                self._run_start = answer.run_start if answer.HasField("run_start") else None
                 return
 
     async def _release_abandoned(self, answer: lease_pb2.AcquireLeaseResponse) -> None:
@@ -470,9 +498,10 @@ class ClaimedLease(Lease):
         held = lease_pb2.LeaseInfo(agent=ref, epoch=epoch, holder=holder, change=lease_pb2.LEASE_CHANGE_ACQUIRED)
         self._info, self._confirmed_s = convert.lease_info(held), sent_s
         self._has_ended = False
+        self._may_defer_begins = True  # It came with the same peer version as workflows.
         self._keep()
         # The fence keeps it for good, so that code which outlives the run cannot write without a lease.
-        fence.take(self, Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch))
+        fence.take(self, self._upkeep())
 
     async def send(self, request: FencedRequest, send: Callable[[], Awaitable[T]]) -> T:
         """Send a write under this lease, as the agent's own writes are sent."""

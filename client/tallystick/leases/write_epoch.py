@@ -53,12 +53,15 @@ class Upkeep(NamedTuple):
             the event loop turns out to be blocked.
         acquire_again: called after a refused write, which is then repeated. Only runs and pauses have it.
         raise_epoch: replaces the lease by one with the next epoch, or raises `StaleOwner`.
+        deferring_s: returns for how many more seconds a step may run before its begin is stored. That is what is left
+            of the lease, or 0 if not all nodes support it.
     """
 
     renew_while_blocked: Callable[[], AbstractContextManager[None]] = nullcontext
     renew_in_step: Callable[[str], AbstractContextManager[object]] = nullcontext
     acquire_again: AcquireAgain | None = None
     raise_epoch: Callable[[], Awaitable[None]] | None = None
+    deferring_s: Callable[[], float] = float
 
 
 _NO_UPKEEP: Final = Upkeep()
@@ -124,6 +127,10 @@ class WriteEpoch:
     def renewed_in_step(self, name: str) -> AbstractContextManager[object]:
         """Return the block for a step: the lease, if there is one, is renewed even if the step blocks."""
         return self._upkeep.renew_in_step(name)
+
+    def deferring_s(self) -> float:
+        """Return for how many more seconds a step may run before its begin is stored; 0 without a valid lease."""
+        return self._upkeep.deferring_s() if self.is_held else 0.0
 
     async def raise_epoch(self) -> None:
         """Continue under the next epoch, so that the nodes refuse all writes that are still on their way.

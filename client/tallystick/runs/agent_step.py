@@ -9,8 +9,8 @@ import hashlib
 import inspect
 import sys
 import warnings
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
@@ -181,14 +181,27 @@ async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepP
         text = steps.results.text(result)
         refusal = await _complete(steps, step, result, policy)
     except Refused as error:
-        error.add_note(f"the side effect of step {step.name!r} happened, but its result cannot be stored")
-        not_stored = StepError(RESULT_NOT_STORED, f"the side effect happened, but its result cannot be stored: {error}")
-        await _record_failure(steps, step, error, policy, not_stored)
+        await _record_failure(steps, step, error, policy, not_stored(step.name, error))
         raise
     if refusal is not None:
         raise refusal
     steps.completions += not is_bookkeeping(step.name)  # a supervisor must not take a noted failure for progress
     return decode(text)  # It has passed through JSON, so a resumed program gets an equal one.
+
+
+def not_stored(name: str, refusal: Refused) -> StepError:
+    """Return the failure of a step whose result was refused, and add a note to the refusal."""
+    refusal.add_note(f"the side effect of step {name!r} happened, but its result cannot be stored")
+    return StepError(RESULT_NOT_STORED, f"the side effect happened, but its result cannot be stored: {refusal}")
+
+
+@contextmanager
+def recording_failure(name: str, error: Exception) -> Iterator[None]:
+    """Store a step's failure within the block. If that fails, its outcome stays unknown, and the error gets a note."""
+    try:
+        yield
+    except TallystickError as refused:
+        error.add_note(f"could not record that step {name!r} failed: {refused}")
 
 
 async def _call_effect(call: _EffectCall, step: Step, policy: StepPolicy) -> JSONLike:
@@ -214,14 +227,9 @@ async def _complete(steps: Steps, step: Step, result: JSONLike, policy: StepPoli
 async def _record_failure(
     steps: Steps, step: Step, error: Exception, policy: StepPolicy, reason: StepError | None = None
 ) -> None:
-    """Record why the step failed: the exception, or this reason.
-
-    If that is impossible, its outcome stays unknown, and the exception gets a note.
-    """
-    try:
+    """Record why the step failed: the exception, or this reason."""
+    with recording_failure(step.name, error):
         await steps.fail(step.name, step.attempt, reason or error, cause=policy.cause, timeout_s=policy.timeout_s)
-    except TallystickError as refused:
-        error.add_note(f"could not record that step {step.name!r} failed: {refused}")
 
 
 class _EffectCall(NamedTuple):

@@ -66,7 +66,10 @@ class LargeResults:
         Raises:
             Invalid: the result is not JSON, or too large.
         """
-        text = self.text(result)
+        return await self.store_text(self.text(result), timeout_s, what)
+
+    async def store_text(self, text: bytes, timeout_s: float | None, what: str = "the result") -> bytes:
+        """Do the same as `store`, for what `text` has returned."""
         if len(text) <= INLINE_BYTES and not looks_like_reference(text):
             return text
         if len(text) > RESULT_BYTES:

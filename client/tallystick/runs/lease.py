@@ -19,6 +19,7 @@ from typing import Final, Self, TypeAlias
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import Lease
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
+from tallystick.v1 import lease_pb2
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +38,10 @@ class RunLease:
 
     Args:
         fence: gets the epoch, so all writes of the `Agent` object carry it.
+
+    Attributes:
+        prefix: that of the names of the run's steps. If it is set, `start` comes with the lease.
+        start: what the run must know; None before the lease is acquired, and from an older node.
     """
 
     def __init__(self, agent: str, fence: WriteEpoch, make: MakeLease) -> None:
@@ -48,6 +53,8 @@ class RunLease:
         self._lost: StaleOwner | None = None
         self._renewing = asyncio.Lock()
         self._is_left = False
+        self.prefix = ""
+        self.start: lease_pb2.RunStart | None = None
 
     async def __aenter__(self) -> Self:
         self._fence.check_free()
@@ -57,6 +64,7 @@ class RunLease:
             self._own.renewed_in_step,
             self.acquire_again,
             lambda: self.acquire_again(self.epoch, after="a pause"),
+            self._own.deferring_s,
         )
         try:
             self._fence.take(self, upkeep)
@@ -87,6 +95,12 @@ class RunLease:
     def lose(self) -> None:
         """Mark the current lease as lost, after a node refused a write."""
         self._held.lose()
+
+    def was_released(self, epoch: int) -> None:
+        """Record that the end of the run has released the lease with this epoch."""
+        self._is_left = True
+        if epoch == self.epoch:
+            self._held._was_released()  # noqa: SLF001 - it is no part of the public class
 
     async def acquire_again(self, epoch: int, *, after: str = "it") -> None:
         """Acquire the lease again, after a write with this epoch was refused, or to end this epoch.
@@ -134,11 +148,13 @@ class RunLease:
         while True:
             lease = self._make(self._own, wait_s)
             try:
-                return await lease.__aenter__()
+                self.start = await lease._enter_for_run(self.prefix)  # noqa: SLF001 - no part of the public class
             except Conflict as held:
                 if held.reason is not Reason.LEASE_HELD:
                     raise
                 holder, wait_s = held.metadata.get("holder", ""), _WAIT_S
+            else:
+                return lease
             if holder != waits_for:
                 waits_for = holder
                 log.warning("agent %s runs in %s: waiting until that ends", self._agent, place_of(holder))

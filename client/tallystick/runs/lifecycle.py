@@ -7,11 +7,11 @@ import functools
 import inspect
 import itertools
 import logging
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from tallystick._model.digests import digest_of
@@ -48,6 +48,7 @@ from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_values import StepError
 from tallystick.runs.threads import watching_threads
+from tallystick.v1 import lease_pb2
 
 if TYPE_CHECKING:
     from tallystick._rpc.environment import Environment
@@ -76,6 +77,21 @@ class Execution:
 
     scope: Scope | None
     result: Any = None
+
+
+class _Found(NamedTuple):
+    """The run to begin or continue.
+
+    Attributes:
+        earlier: the calls and notes that its earlier executions have begun.
+        results: those of the completed ones as JSON text, if they came with the lease.
+        has_begun_end: the step that ends it is known to have begun.
+    """
+
+    name: str
+    earlier: Sequence[EarlierStep] = ()
+    results: dict[str, bytes] | None = None
+    has_begun_end: bool = False
 
 
 class Runs:
@@ -119,18 +135,21 @@ class Runs:
         child = None if caller is None or caller.run.has_ended else ChildCall(caller, self._key, function, identity)
         if child is not None and (kept := await child.recall()) is not None:
             try:
-                await self._end_if_open(kept[0], lease, submit)
+                await self._end_if_open(kept[0], lease)
             finally:
                 await child.returns()
             yield Execution(None, kept[1])
             return
+        lease.prefix = identity
         async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
-            name, earlier = await self._find(function, arguments)
+            found = await self._find(function, arguments, lease)
             if not resume:
-                await self._run(name, gate, submit).end()
-                name, earlier = next_run(identity_of(name), ended_name(name)), []
-            run = self._run(name, gate, submit, module_name(function))
-            await self._load(run, function, earlier)
+                await self._end(found.name, self._log(found), may_have_questions=_has_questions(lease))
+                found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
+            name, log = found.name, self._log(found)
+            guard, module = self._agent.steps.results.guard, module_name(function)
+            run = Run(self._key, name, log, self._questions, self._environment, submit, gate, guard, module=module)
+            await self._load(run, function, found)
             self._scope = scope = Scope(run)
             execution = Execution(scope)
             try:
@@ -143,7 +162,7 @@ class Runs:
                 if child is not None:
                     await child.ended(given_up.error)
                 await _store_error(self._agent, name, given_up.error)
-                await run.end()
+                await self._end(name, log, lease, may_have_questions=run.has_asked or _has_questions(lease))
                 raise given_up.error from given_up.error.__cause__
             except BaseException as error:
                 if child is not None:  # First, or a kill in between would let the child try again.
@@ -154,7 +173,21 @@ class Runs:
             run.outcomes.continues(scope)
             if child is not None:
                 await child.keep(name, execution.result)
-            await run.end()
+            await self._end(name, log, lease, may_have_questions=run.has_asked or _has_questions(lease))
+
+    async def _end(self, name: str, log: AgentLog, lease: RunLease | None = None, *, may_have_questions: bool) -> None:
+        """Withdraw the questions of a run and record its end, which also releases `lease` if the run has that."""
+        agent = self._agent
+        if may_have_questions:
+            await self._questions.withdraw(agent.name, branch=agent.branch, run=name)
+        await self._settle()
+        releases_lease = lease is not None and agent._fence.lease is lease  # noqa: SLF001 - no part of the public class
+        if (epoch := await log.end_run(ended_name(name), releases_lease=releases_lease)) and lease is not None:
+            lease.was_released(epoch)
+
+    async def _settle(self) -> None:
+        """Let the agent's cancelled steps store their ends."""
+        await self._agent._calls.background.settle(self._agent.name)  # noqa: SLF001 - no part of the public class
 
     @asynccontextmanager
     async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
@@ -164,17 +197,20 @@ class Runs:
             await stack.enter_async_context(self._one_at_a_time)
             if self._agent.epoch == NO_LEASE:
                 await stack.enter_async_context(lease)
-            gate = await stack.enter_async_context(self._pauses.granting())
+            else:
+                await self._settle()
+            is_free = lease.start is not None and not lease.start.is_pause_asked
+            gate = await stack.enter_async_context(self._pauses.granting(is_claimed=is_free))
             stack.callback(self._agent.steps.forget)
             yield gate
 
-    async def _end_if_open(self, name: str, lease: RunLease, submit: Submit) -> None:
+    async def _end_if_open(self, name: str, lease: RunLease) -> None:
         """End a child's run whose result its caller has."""
         identity = identity_of(name)
         if next_run(identity, await self._agent.steps.first_completed(identity)) != name:
             return
-        async with self._holding(lease) as gate:
-            await self._run(name, gate, submit).end()
+        async with self._holding(lease):
+            await self._end(name, AgentLog(self._agent), may_have_questions=True)
 
     def use(self) -> None:
         """Make the current run that of this thread.
@@ -198,38 +234,44 @@ class Runs:
             name = self._agent.name
             raise RuntimeError(f"agent {name!r} already runs the function that calls this: run another agent")
 
-    def _run(self, name: str, gate: PauseGate, submit: Submit, module: str = "") -> Run:
-        log, guard = AgentLog(self._agent), self._agent.steps.results.guard
-        return Run(self._key, name, log, self._questions, self._environment, submit, gate, guard, module=module)
+    def _log(self, found: _Found) -> AgentLog:
+        log = AgentLog(self._agent)
+        log.defer_begins([step.name for step in found.earlier] + [ended_name(found.name)] * found.has_begun_end)
+        return log
 
-    async def _find(self, function: Callable[..., object], arguments: JSON) -> tuple[str, list[EarlierStep]]:
-        """Return the name of the run to continue with its steps, or that of a new one.
+    async def _find(self, function: Callable[..., object], arguments: JSON, lease: RunLease) -> _Found:
+        """Return the run to continue, or a new one.
 
         The run has the function's usual name, unless a function of that name in another file has it in use.
         """
         log, twins = AgentLog(self._agent), twin_modules(function)
 
-        async def newest(stored_name: str | None) -> tuple[str, list[EarlierStep]]:
+        async def newest(stored_name: str | None) -> _Found:
+            if stored_name is None and (start := lease.start) and start.has_all_steps and not start.is_pause_asked:
+                return _found_in(lease.prefix, start.steps)
             identity = run_identity(function, arguments, stored_name)
             name = next_run(identity, await self._agent.steps.first_completed(identity))
-            return name, await log.earlier(name)
+            return _Found(name, await log.earlier(name))
 
         full_name = f"{module_name(function)}:{function_name(function)}" if twins else None
         for other in (former_name(function), full_name):
-            if other is not None and (found := await newest(other))[1]:
+            if other is not None and (found := await newest(other)).earlier:
                 return found
-        name, earlier = await newest(None)
-        with_origin = [step.begun_seq for step in earlier if not is_error(step.name)] if twins else []
+        found = await newest(None)
+        with_origin = [step.begun_seq for step in found.earlier if not is_error(step.name)] if twins else []
         if with_origin:
             origin = await Origins(log).at(max(with_origin))
             if origin.run_module in twins:
                 return await newest(full_name)
-        return name, earlier
+        return found
 
-    async def _load(self, run: Run, function: Callable[..., object], earlier: list[EarlierStep]) -> None:
+    async def _load(self, run: Run, function: Callable[..., object], found: _Found) -> None:
         """Load what a run has stored, and say that it is continued."""
-        if earlier:
-            await self._agent.steps.load(prefix=f"{run.name}:")
+        if earlier := found.earlier:
+            if found.results is None:
+                await self._agent.steps.load(prefix=f"{run.name}:")
+            else:
+                self._agent.steps._use_loaded(found.results)  # noqa: SLF001 - it is no part of the public class
             await run.outcomes.load(earlier)
             logger.warning(
                 "agent %s continues its run of %s from %s, with %d kept results; resume=False begins again",
@@ -258,6 +300,26 @@ class Runs:
             raise Invalid("outside a run of this agent, a question needs an id", metadata={"field": "id"})
         asked = Question(question_id, agent.name, agent.branch, "", value, schema, self._environment.unix_ms())
         return await self._questions.ask(asked, timeout_s)
+
+
+def _found_in(identity: str, steps: Sequence[lease_pb2.RunStep]) -> _Found:
+    """Return the run to continue or begin, from the steps that came with the lease."""
+    name = next_run(identity, next((step.name for step in steps if step.is_completed), ""))
+    calls = [step for step in steps if step.name.startswith(f"{name}:")]
+    return _Found(
+        name,
+        [
+            EarlierStep(each.name, each.is_completed, each.begun_seq, each.ended_seq, each.begun_unix_ms, each.attempt)
+            for each in calls
+        ],
+        {step.name: step.result for step in calls if step.result},
+        has_begun_end=any(step.name == ended_name(name) for step in steps),
+    )
+
+
+def _has_questions(lease: RunLease) -> bool:
+    """Return whether an earlier execution may have left a question."""
+    return lease.start is None or lease.start.has_questions
 
 
 def _compare_object(function: Callable[..., object], notes: Notes, cause: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias, cast
@@ -11,6 +11,7 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Consistency, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.runs.agent_step import NOT_BEGUN
+from tallystick.runs.deferred import DeferredBegin, DeferredSteps
 from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.step_values import StepStatus
@@ -67,6 +68,7 @@ class RunLog(Protocol):
         arguments: Mapping[str, JSON] | None = None,
         change: Change | None = None,
         cause: str = "",
+        may_defer: bool = False,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none.
 
@@ -75,7 +77,11 @@ class RunLog(Protocol):
             arguments: recorded before the effect, for `find`.
             change: changes the state in the entry that completes the step.
             cause: that of its entries, unless it has `arguments`.
+            may_defer: the step belongs to this run, and its effect needs no key, so its begin can go with its end.
         """
+
+    async def store_begin(self, name: str) -> None:
+        """Store the begin of a running step, if that was deferred."""
 
     async def cause(self, seq: int) -> str | None:
         """Return the cause of an entry; None if retention has removed it."""
@@ -93,6 +99,29 @@ class AgentLog:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._arguments = CallArguments(agent)
+        self._deferred: DeferredSteps | None = None
+
+    def defer_begins(self, begun: Iterable[str]) -> None:
+        """Store plain steps with one commit from now on. `begun` has the names of all that the run has begun."""
+        agent = self._agent
+        writer, fence = agent._step_requests, agent._fence  # noqa: SLF001 - they are no part of the public class
+        self._deferred = DeferredSteps(agent.steps, writer, fence, begun, self._store_again)
+
+    def deferred_begin(self, name: str) -> DeferredBegin | None:
+        """Return the begin of a step's attempt if it was deferred, until its end is stored. Any thread may ask."""
+        return None if self._deferred is None else self._deferred.unstored.get(name)
+
+    async def store_begin(self, name: str) -> None:
+        """Store the begin of a running step, if that was deferred."""
+        if (begin := self.deferred_begin(name)) is not None:
+            await begin.store()
+
+    async def end_run(self, name: str, *, releases_lease: bool) -> int:
+        """Store the step that ends a run. Return the epoch of the lease if the same commit has released it, else 0."""
+        if self._deferred is not None and self._deferred.take(name):
+            return await self._deferred.end_run(name, releases_lease=releases_lease)
+        await self._store_again(name, None, "")
+        return 0
 
     async def step(
         self,
@@ -103,8 +132,12 @@ class AgentLog:
         arguments: Mapping[str, JSON] | None = None,
         change: Change | None = None,
         cause: str = "",
+        may_defer: bool = False,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
+        if self._deferred is not None and self._deferred.take(name) and may_defer:
+            return await self._deferred.run(name, lambda: effect(""), cause)
+        await self.store_begin(name)  # An attempt that was cancelled counts too.
         if arguments is not None and self._agent.steps.loaded(name) is None:
             cause = await self._arguments.record(name, arguments)
         if not repeats:
@@ -172,6 +205,9 @@ class AgentLog:
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
             return None
         return StoredStep(is_completed=False, arguments=await self._arguments.read(name, step.begun_seq))
+
+    async def _store_again(self, name: str, result: JSON, cause: str) -> JSON:
+        return await self._agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)
 
     async def _refused_operations(self, name: str) -> list[Operation]:
         """Return the operations of a completed step whose change was refused, to try them again.

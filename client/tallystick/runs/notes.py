@@ -113,5 +113,5 @@ class Notes:
     async def _write(self, note: Note) -> None:
         if note in self._unwritten:
             note.was_sent = True
-            await self._log.step(note.name, returning(note.value), repeats=True, cause=note.cause)
+            await self._log.step(note.name, returning(note.value), repeats=True, cause=note.cause, may_defer=True)
             self._unwritten.pop(note, None)

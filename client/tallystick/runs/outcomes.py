@@ -64,6 +64,11 @@ class Call:
         return self.found is not None and self.found.is_completed and not self.found.has_refused_change
 
     @property
+    def needs_origin(self) -> bool:
+        """Whether a later execution needs its origin to give equal calls their counts, even if it has no result."""
+        return bool(self.caller.made_for or self.caller.within or self.twins)
+
+    @property
     def result(self) -> JSON:
         """The kept result."""
         return None if self.found is None else self.found.result
@@ -104,6 +109,8 @@ class Outcomes:
         self.continues(scope)
         with scope.order.looking():
             call = await self._counted(call)
+            if scope.inside:
+                await self._log.store_begin(scope.inside)
             if self._is_void(call):
                 return replace(call, began=scope.order.now())
             failure = self.notes.get(FAILURE, call.key)
@@ -151,12 +158,12 @@ class Outcomes:
 
     async def keep(self, call: Call, result: JSON) -> JSON:
         """Store the result of a question or a child run, and return it as it is stored."""
-        return await self.store(call, returning(result))
+        return await self.store(call, returning(result), may_defer=True)
 
-    async def store(self, call: Call, effect: Effect) -> JSON:
+    async def store(self, call: Call, effect: Effect, *, may_defer: bool = False) -> JSON:
         """Run an effect that is safe to repeat with its key, and store its result."""
         await self.notes.write()
-        stored = await self._log.step(call.name, effect, repeats=True, cause=call.cause)
+        stored = await self._log.step(call.name, effect, repeats=True, cause=call.cause, may_defer=may_defer)
         self.was_kept(call)
         return stored
 

@@ -25,10 +25,10 @@ from types import TracebackType
 from typing import Final, Self
 
 from tallystick._model import convert
-from tallystick._model.digests import digest_of
 from tallystick._model.events import LeaseEvent
-from tallystick._model.listings import PAUSES, LeaseChange, LeaseInfo
-from tallystick._model.log import MAIN, Consistency
+from tallystick._model.listings import LeaseChange, LeaseInfo
+from tallystick._model.log import Consistency
+from tallystick._model.owned_names import pause_request, prefix_of_pauses
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Reason, StaleOwner, TallystickError
@@ -51,12 +51,12 @@ class PauseLeases:
     """The lease of a log, and the two that its pauses signal by."""
 
     def __init__(self, calls: Calls, ref: common_pb2.AgentRef, actor: str) -> None:
-        prefix = f"{PAUSES}{digest_of([ref.agent, ref.branch or MAIN])}"
+        asked, granted = pause_request(ref.agent, ref.branch), f"{prefix_of_pauses(ref.agent, ref.branch)}granted"
         owner = common_pb2.Owner(agent=ref.agent, branch=ref.branch)
         self.calls: Final = calls
         self.log: Final = ref
-        self.asked: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=f"{prefix}/asked", owner=owner)
-        self.granted: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=f"{prefix}/granted", owner=owner)
+        self.asked: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=asked, owner=owner)
+        self.granted: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=granted, owner=owner)
         self._actor = actor
 
     def lease(self, ref: common_pb2.AgentRef, fence: WriteEpoch, *, holder: str = "", wait_s: float = 0.0) -> Lease:
@@ -208,10 +208,10 @@ class PauseGrants:
         """Grant pauses within the block. One that has begun before holds back the first step.
 
         Args:
-            is_claimed: the run was just claimed. No pause had the agent's lease then, so the first look can wait.
+            is_claimed: the run has just got the lease, and no pause was going on then, so the first look can wait.
         """
         gate = gate or PauseGate()
-        if not is_claimed:
+        if not is_claimed or self._request is not None:
             await self._check(gate)
         polling = asyncio.create_task(self._poll(gate))
         self._fence.gate = gate

@@ -32,7 +32,6 @@ from tallystick.runs.identity import (
     ONCE,
     call_digest,
     call_name,
-    ended_name,
     former_name,
     module_name,
     twin_modules,
@@ -79,9 +78,6 @@ class RunQuestions(Protocol):
             TimeoutError: there is none in time.
         """
 
-    async def withdraw(self, agent: str, *, branch: str, run: str) -> object:
-        """End the questions of a run."""
-
 
 class Run:
     """One run of a function.
@@ -114,6 +110,8 @@ class Run:
         self.agent: Final = agent
         self.name: Final = name
         self.has_ended = False
+        self.has_asked = False
+        """Whether this execution may have stored a question."""
         self.threads: Final[dict[object, int]] = {}
         """The unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one."""
         self.outcomes: Final = outcomes or Outcomes(agent[1], name, module, log)
@@ -237,13 +235,6 @@ class Run:
     def used_other_agent(self) -> None:
         """Record that the run's code reads or writes another agent. Only a workflow warns about that."""
 
-    async def end(self) -> None:
-        """Record that the run has ended, and withdraw its questions."""
-        self.has_ended = True
-        _, agent, branch = self.agent
-        await self._questions.withdraw(agent, branch=branch, run=self.name)
-        await self._log.step(ended_name(self.name), returning(None), repeats=True)
-
     def check_running(self) -> None:
         """Raise `RuntimeError` if the run has ended, as in a thread or task that it left behind."""
         if self.has_ended:
@@ -362,6 +353,7 @@ class Run:
     def _question(self, name: str, value: JSON, response_schema: JSON) -> Question:
         """Return the question whose answer is kept under a name."""
         _, agent, branch = self.agent
+        self.has_asked = True
         return Question(
             self._question_id(name), agent, branch, self.name, value, response_schema, self._environment.unix_ms()
         )
@@ -428,6 +420,8 @@ class Run:
                 arguments=step_call.given if keeps_arguments else None,
                 change=(lambda: made) if has_state else None,
                 cause="" if step.once_per else call.cause,
+                # The answer to a begin has the key, and shows whether the state in memory is still the newest.
+                may_defer=not (step.once_per or step.takes_key or has_state or call.needs_origin),
             )
 
     async def _repeat(self, call: StepCall, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:

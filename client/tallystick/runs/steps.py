@@ -11,7 +11,7 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar, cast
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -293,6 +293,10 @@ class Steps:
         self._loaded = {}
         self.kept_state.forget()
 
+    def _use_loaded(self, results: dict[str, bytes]) -> None:
+        """Do the same as `load`, with results that came with the lease."""
+        self._loaded = results
+
     async def _load_result(self, step: Step, timeout_s: float | None) -> Step:
         text = await self.results.load(step.result_json, timeout_s)
         return step if text is step.result_json else replace(step, result_json=text)
@@ -423,7 +427,11 @@ class StepRequests:
 
         kept_seq = self.kept_state.seq
         answer = await self._fence.send(request, send)
-        seq = _written_seq(answer)
+        first_seq = seq = _written_seq(answer)
+        if isinstance(request, step_pb2.EndStepRequest) and request.begins:
+            begun_seq = cast("step_pb2.EndStepResponse", answer).step.begun_seq
+            self.kept_state.saw_entry(begun_seq)
+            first_seq -= begun_seq == seq - 1
         if isinstance(answer, step_pb2.BeginStepResponse) and answer.granted:  # also if the first answer was lost
             self.kept_state.saw_begin(answer.step.begun_seq, kept_seq)
         elif seq:
@@ -432,7 +440,7 @@ class StepRequests:
             self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
         if seq:
             observing.record_carried(*log, news)
-            observing.record_write(*log, seq, seq, b"")
+            observing.record_write(*log, first_seq, seq, b"")
         self.calls.session.saw(answer.revision if isinstance(answer, step_pb2.TurnResponse) else answer.step.revision)
         return answer
 

@@ -170,9 +170,6 @@ class _Answers:
             raise LookupError(f"no answer for the question {text!r}: add it to answers={{...}}")
         return self._answers[known]
 
-    async def withdraw(self, agent: str, *, branch: str, run: str) -> None:
-        """Nothing is stored."""
-
 
 class _Memory:
     """The steps of a run in memory."""
@@ -190,6 +187,7 @@ class _Memory:
         arguments: Mapping[str, JSON] | None = None,  # noqa: ARG002
         change: Change | None = None,
         cause: str = "",  # noqa: ARG002
+        may_defer: bool = False,  # noqa: ARG002
     ) -> JSON:
         if name not in self._results:
             self._results[name] = encode(await effect(hashlib.sha256(name.encode()).hexdigest()[:32]))
@@ -198,6 +196,9 @@ class _Memory:
                 self._state.clear()
                 self._state.update(cast("dict[str, JSON]", changed))
         return decode(self._results[name])
+
+    async def store_begin(self, name: str) -> None:
+        """Begins are not stored."""
 
     async def cause(self, seq: int) -> str | None:  # noqa: ARG002 - as of `RunLog`
         return None  # A test has no earlier execution.

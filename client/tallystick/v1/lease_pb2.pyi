@@ -142,6 +142,7 @@ class AcquireLeaseRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     SEEN_EPOCH_FIELD_NUMBER: _builtins.int
+    RUN_PREFIX_FIELD_NUMBER: _builtins.int
     holder: _builtins.str
     """unique per caller; 1 to 200 bytes"""
     ttl_ms: _builtins.int
@@ -150,6 +151,10 @@ class AcquireLeaseRequest(_message.Message):
     seen_epoch: _builtins.int
     """An epoch that the client saw held while it waited. If the last holder had this epoch or a later one and released
     the lease as done, the request is refused as LEASE_DONE. 0: no check.
+    """
+    run_prefix: _builtins.str
+    """The common prefix of the step names of a function's runs. If it is set, the response has `run_start`, and the
+    caller also needs the right to read the agent.
     """
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
@@ -161,10 +166,11 @@ class AcquireLeaseRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         actor: _builtins.str = ...,
         seen_epoch: _builtins.int = ...,
+        run_prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "holder", b"holder", "seen_epoch", b"seen_epoch", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "holder", b"holder", "run_prefix", b"run_prefix", "seen_epoch", b"seen_epoch", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -177,25 +183,111 @@ class AcquireLeaseResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     REPLAYED_FIELD_NUMBER: _builtins.int
+    MAY_DEFER_BEGINS_FIELD_NUMBER: _builtins.int
+    RUN_START_FIELD_NUMBER: _builtins.int
     replayed: _builtins.bool
+    may_defer_begins: _builtins.bool
+    """all nodes support `begins` and `releases_lease` of EndStepRequest"""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def lease(self) -> Global___LeaseInfo: ...
+    @_builtins.property
+    def run_start(self) -> Global___RunStart:
+        """absent at older nodes"""
+
     def __init__(
         self,
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         lease: Global___LeaseInfo | None = ...,
         replayed: _builtins.bool = ...,
+        may_defer_begins: _builtins.bool = ...,
+        run_start: Global___RunStart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease", "run_start", b"run_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease", "replayed", b"replayed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease", "may_defer_begins", b"may_defer_begins", "replayed", b"replayed", "run_start", b"run_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AcquireLeaseResponse: _TypeAlias = AcquireLeaseResponse  # noqa: Y015
+
+@_typing.final
+class RunStart(_message.Message):
+    """What a run must know before it begins or continues, read after its lease was acquired."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    HAS_ALL_STEPS_FIELD_NUMBER: _builtins.int
+    IS_PAUSE_ASKED_FIELD_NUMBER: _builtins.int
+    HAS_QUESTIONS_FIELD_NUMBER: _builtins.int
+    has_all_steps: _builtins.bool
+    """false: there are too many, so `steps` is empty and the client lists them"""
+    is_pause_asked: _builtins.bool
+    """the lease that asks for a pause of this log is held"""
+    has_questions: _builtins.bool
+    """the agent has a question, in any run and on any branch"""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunStep]:
+        """The steps with `run_prefix` by name, up to the first one that has ended a run."""
+
+    def __init__(
+        self,
+        *,
+        steps: _abc.Iterable[Global___RunStep] | None = ...,
+        has_all_steps: _builtins.bool = ...,
+        is_pause_asked: _builtins.bool = ...,
+        has_questions: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_all_steps", b"has_all_steps", "has_questions", b"has_questions", "is_pause_asked", b"is_pause_asked", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunStart: _TypeAlias = RunStart  # noqa: Y015
+
+@_typing.final
+class RunStep(_message.Message):
+    """The newest attempt of a step, with the fields of StepInfo that a run needs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    IS_COMPLETED_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BEGUN_SEQ_FIELD_NUMBER: _builtins.int
+    BEGUN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ENDED_SEQ_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    is_completed: _builtins.bool
+    attempt: _builtins.int
+    begun_seq: _builtins.int
+    begun_unix_ms: _builtins.int
+    ended_seq: _builtins.int
+    result: _builtins.bytes
+    """JSON text, if the step is completed and has no refused change"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        is_completed: _builtins.bool = ...,
+        attempt: _builtins.int = ...,
+        begun_seq: _builtins.int = ...,
+        begun_unix_ms: _builtins.int = ...,
+        ended_seq: _builtins.int = ...,
+        result: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "ended_seq", b"ended_seq", "is_completed", b"is_completed", "name", b"name", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunStep: _TypeAlias = RunStep  # noqa: Y015
 
 @_typing.final
 class RenewLeaseRequest(_message.Message):

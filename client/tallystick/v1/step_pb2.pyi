@@ -154,6 +154,7 @@ class BeginStepRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     retry_of: _builtins.int
     """The unfinished or failed attempt to retry. 0: begin the step only if it has never begun."""
@@ -164,6 +165,10 @@ class BeginStepRequest(_message.Message):
     """a retry with the same key gets the same grant as the original request"""
     epoch: _builtins.int
     actor: _builtins.str
+    elapsed_ms: _builtins.int
+    """How long the side effect has been running, if the client deferred this request. The step's `begun_unix_ms` is
+    that much earlier than its mutation.
+    """
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -182,10 +187,11 @@ class BeginStepRequest(_message.Message):
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
         observed: _common_pb2.Observed | None = ...,
+        elapsed_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "observed", b"observed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "cause", b"cause", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "input_digest", b"input_digest", "name", b"name", "observed", b"observed", "retry_of", b"retry_of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "input_digest", b"input_digest", "name", b"name", "observed", b"observed", "retry_of", b"retry_of"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -240,6 +246,9 @@ class EndStepRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
+    BEGINS_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    RELEASES_LEASE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     attempt: _builtins.int
     result: _builtins.bytes
@@ -248,6 +257,14 @@ class EndStepRequest(_message.Message):
     idempotency_key: _builtins.str
     epoch: _builtins.int
     actor: _builtins.str
+    begins: _builtins.bool
+    """Older nodes ignore the next three fields: set them only if AcquireLeaseResponse had `may_defer_begins`.
+    Begin the step in the same commit, unless it has begun. Only for attempt 1 of a step that is safe to repeat.
+    """
+    elapsed_ms: _builtins.int
+    """with `begins`: as in BeginStepRequest"""
+    releases_lease: _builtins.bool
+    """release the lease with this `epoch` in the same commit, even if the end is refused"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -269,10 +286,13 @@ class EndStepRequest(_message.Message):
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
         observed: _common_pb2.Observed | None = ...,
+        begins: _builtins.bool = ...,
+        elapsed_ms: _builtins.int = ...,
+        releases_lease: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "end", b"end", "error", b"error", "observed", b"observed", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "end", b"end", "epoch", b"epoch", "error", b"error", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "begins", b"begins", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "end", b"end", "epoch", b"epoch", "error", b"error", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "releases_lease", b"releases_lease", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["result", "error"]  # noqa: Y015
     _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from tallystick._model.owned_names import pause_request, prefix_of_questions
 from tallystick.errors import Invalid, Reason, Refused
 from tallystick.v1 import lease_pb2, lease_pb2_grpc
 from tallystick_node.api import calls, messages
@@ -14,6 +15,10 @@ from tallystick_node.api.calls import Context, read_options
 from tallystick_node.core import limits
 from tallystick_node.core.checks import check_name, check_target
 from tallystick_node.core.leases import AcquireLease, LeaseResult, ReleaseLease, RenewLease
+from tallystick_node.core.logs import MutationEvent
+from tallystick_node.core.steps import StepRecord, StepStatus
+from tallystick_node.core.types import Target
+from tallystick_node.encoding.steps import result_of
 from tallystick_node.services import visible
 from tallystick_node.services.visible import visible_page
 from tallystick_node.versions import Since
@@ -32,9 +37,26 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         timeout_s = calls.timeout_s(context)
         seen_epoch = request.seen_epoch if self._log.version >= Since.DONE_LEASES else 0
         command = AcquireLease(self._log.unix_ms(), target, request.holder, request.ttl_ms, actor, seen_epoch)
+        if prefix := request.run_prefix:
+            check_name("run_prefix", prefix)
         done = await self._log.submit(command, timeout_s, LeaseResult)
         return lease_pb2.AcquireLeaseResponse(
-            header=self._headers.make(), lease=messages.lease(done.record), replayed=done.replayed
+            header=self._headers.make(),
+            lease=messages.lease(done.record),
+            replayed=done.replayed,
+            may_defer_begins=self._log.version >= Since.DEFERRED_BEGINS,
+            run_start=self._log.read_or_stop(lambda: self._run_start(target, prefix)) if prefix else None,
+        )
+
+    def _run_start(self, target: Target, prefix: str) -> lease_pb2.RunStart:
+        """This node has applied the acquisition, and so all that earlier holders have written."""
+        page = self._reads.steps.of_newest_run(target, prefix)
+        pause = self._reads.leases.lease(Target(target.namespace, pause_request(target.agent, target.branch)))
+        return lease_pb2.RunStart(
+            steps=[] if page.more else [_run_step(record, end) for record, end in page.items],
+            has_all_steps=not page.more,
+            is_pause_asked=pause is not None and pause.is_held,
+            has_questions=bool(self._reads.agents(target.namespace, prefix_of_questions(target.agent), "", 1).items),
         )
 
     @calls.unary
@@ -96,6 +118,18 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
         page = await visible_page(self._log, request.prefix, after.agent if after else "", request.limit, narrow, read)
         listed = [messages.lease(record) for record in page.items]
         return lease_pb2.ListLeasesResponse(header=self._headers.make(), leases=listed, more=page.more)
+
+
+def _run_step(record: StepRecord, end: MutationEvent | None) -> lease_pb2.RunStep:
+    return lease_pb2.RunStep(
+        name=record.name,
+        is_completed=record.status.is_completed,
+        attempt=record.attempt,
+        begun_seq=record.begun_seq,
+        begun_unix_ms=record.begun_unix_ms,
+        ended_seq=record.ended_seq,
+        result=result_of(end.raw, record) if end is not None and record.status is StepStatus.COMPLETED else b"",
+    )
 
 
 def _renewal(outcome: LeaseResult | Refused) -> lease_pb2.LeaseRenewal:

@@ -16,6 +16,7 @@ from tallystick_node.api.headers import Headers
 from tallystick_node.api.logs import catch_up_for_adds, check_adds
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core.checks import check_name, check_target
+from tallystick_node.core.leases import ReleaseLease
 from tallystick_node.core.logs import MutationEvent
 from tallystick_node.core.steps import (
     BeginStep,
@@ -28,7 +29,8 @@ from tallystick_node.core.steps import (
     TurnResult,
     effect_key,
 )
-from tallystick_node.core.types import Target
+from tallystick_node.core.types import Refusal, Target
+from tallystick_node.encoding.commands import batch_commands, encode_command, encode_request
 from tallystick_node.encoding.steps import (
     Failure,
     completed_mutation,
@@ -41,7 +43,7 @@ from tallystick_node.encoding.steps import (
     turn_ended_mutation,
 )
 from tallystick_node.services.applier import Outcomes
-from tallystick_node.services.replicated_log import ReplicatedLog, page_items
+from tallystick_node.services.replicated_log import ReplicatedLog, page_items, unwrap_outcome
 from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.versions import Since
@@ -89,6 +91,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
             has_named_effect=self._log.version >= Since.STEP_CHANGES,
+            elapsed_ms=request.elapsed_ms,
         )
         done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
         return step_pb2.BeginStepResponse(
@@ -120,9 +123,48 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
         )
-        done = await self._log.submit(command, calls.timeout_s(context), StepResult, key=request.idempotency_key)
+        if request.begins or request.releases_lease:
+            done = await self._end_in_batch(request, command, calls.timeout_s(context))
+        else:
+            done = await self._log.submit(command, calls.timeout_s(context), StepResult, key=request.idempotency_key)
         step = self._step(command.target, done.record, None)
         return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
+
+    async def _end_in_batch(self, request: step_pb2.EndStepRequest, end: EndStep, timeout_s: float) -> StepResult:
+        """Commit the end of a step in one entry with its begin before it, or the release of the lease after it.
+
+        Those two need no keys, since they change nothing if they are repeated.
+        """
+        if not end.epoch or (request.begins and end.attempt != 1):
+            raise Invalid(
+                "`begins` and `releases_lease` need the epoch of a lease, and `begins` is only for attempt 1",
+                metadata={"field": "begins" if request.begins else "releases_lease"},
+            )
+        await self._log.wait_version(Since.DEFERRED_BEGINS, "ending a step that has not begun", timeout_s)
+        now_ms, target, epoch, actor = end.time_unix_ms, end.target, end.epoch, end.actor
+        commands = [encode_request(end, request.idempotency_key)]
+        if request.begins:
+            mutation = step_begun_mutation(end.name, 1, b"", request.cause)
+            begin = BeginStep(
+                now_ms,
+                target,
+                end.name,
+                0,
+                mutation,
+                epoch=epoch,
+                actor=actor,
+                has_named_effect=True,
+                elapsed_ms=request.elapsed_ms,
+            )
+            commands.insert(0, encode_command(begin))
+        if request.releases_lease:
+            commands.append(encode_command(ReleaseLease(now_ms, target, epoch, actor)))
+        (batch,) = batch_commands(commands)
+        outcomes = await self._log.propose(batch, timeout_s)
+        ended = outcomes[request.begins]
+        # A refused begin says why there is no step to end.
+        is_cause = isinstance(ended, Refusal) and isinstance(outcomes[0], Refusal)
+        return unwrap_outcome(outcomes[0] if is_cause else ended, StepResult)
 
     @calls.unary
     async def CompleteStep(self, request: step_pb2.CompleteStepRequest, context: Context) -> step_pb2.EndStepResponse:

@@ -26,6 +26,11 @@ _OF_WORKFLOW: Final = "00000000"
 """Stands for the number in the steps of a workflow's run, whose identity is its token."""
 
 
+def has_ended_run(record: StepRecord) -> bool:
+    """Return whether an attempt has ended a run. The names of that run's calls, and of older runs, sort after it."""
+    return record.status.is_completed and record.name.endswith(".ended")
+
+
 def steps_of_ended_runs(
     attempts: Iterable[StepRecord], anchor_seq: int, points: Sequence[int], is_over: Callable[[str], bool]
 ) -> Iterator[str]:

@@ -36,6 +36,8 @@ class BeginStep:
         retry_of: an attempt that failed or whose outcome is unknown; 0 to start the first one.
         has_named_effect: a first attempt gets an effect key that is made of the step's name.
         mutation: appended to the log if the attempt starts.
+        expected_seq: as in `Append`, if the attempt starts. It is never 0.
+        elapsed_ms: how long the attempt has been running, if the client has deferred this command.
     """
 
     time_unix_ms: int
@@ -47,6 +49,8 @@ class BeginStep:
     epoch: int = 0
     actor: str = ""
     has_named_effect: bool = False
+    expected_seq: int | None = None
+    elapsed_ms: int = 0
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -252,6 +256,7 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
             raise step_not_found(command.name)
     elif record.status.is_completed or record.attempt != command.retry_of:
         return _current_attempt(tables, record)
+    checks.check_expected_seq(command.expected_seq, log.seq)
     event = _record(tables, log, command)
     begun = StepRecord(
         name=command.name,
@@ -260,7 +265,7 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
         effect_origin=record.effect_origin if record is not None else _effect_origin(tables, log, command, event),
         begun_seq=event.seq,
         begun_position=event.position,
-        begun_unix_ms=event.time_unix_ms,
+        begun_unix_ms=max(0, event.time_unix_ms - command.elapsed_ms),
         actor=command.actor,
         epoch=command.epoch,
     )

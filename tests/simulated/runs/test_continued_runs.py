@@ -9,9 +9,9 @@ import pytest
 
 import tallystick
 from tallystick import GiveUp, ops, step
+from tallystick.runs.lifecycle import Runs
 from tallystick.runs.outcomes import Outcomes
 from tallystick.runs.questions import question_log
-from tallystick.runs.run import Run
 from tallystick.runs.scope import outside_runs
 from tallystick.testing import SimCluster
 
@@ -522,11 +522,11 @@ def test_a_finished_child_does_not_run_again(world):
 
 
 def test_a_continued_caller_ends_the_run_of_its_child(world, monkeypatch):
-    end = Run.end
+    end = Runs._end
 
-    async def killed_before_the_end(run):
+    async def killed_before_the_end(*args, **kwargs):
         world.kill()
-        await end(run)
+        await end(*args, **kwargs)
 
     async def child(agent):
         await world.do("work")
@@ -536,17 +536,17 @@ def test_a_continued_caller_ends_the_run_of_its_child(world, monkeypatch):
         world.effects.append("returned")
         await world.client.agent("child").run(child)  # a new run, since the first one has ended
 
-    monkeypatch.setattr(Run, "end", killed_before_the_end)
+    monkeypatch.setattr(Runs, "_end", killed_before_the_end)
     assert world.play(parent) == ["Killed", "ok"]
     assert world.effects == ["work", "returned", "work"]
 
 
 def test_ending_one_child_does_not_wait_for_ever_for_another_of_that_agent(world, monkeypatch):
-    end = Run.end
+    end = Runs._end
 
-    async def killed_before_the_end(run):
+    async def killed_before_the_end(*args, **kwargs):
         world.kill()
-        await end(run)
+        await end(*args, **kwargs)
 
     async def child(agent, item):
         await world.do(item)
@@ -555,7 +555,7 @@ def test_ending_one_child_does_not_wait_for_ever_for_another_of_that_agent(world
         items = "a" if world.execution == 1 else "ab"
         await asyncio.gather(*(world.client.agent("child").run(child, item) for item in items))
 
-    monkeypatch.setattr(Run, "end", killed_before_the_end)
+    monkeypatch.setattr(Runs, "_end", killed_before_the_end)
     assert world.play(parent) == ["Killed", "ok"]
     assert world.effects == ["a", "b"]
 

@@ -750,6 +750,8 @@ class BeginStep(_message.Message):
     RETRY_OF_FIELD_NUMBER: _builtins.int
     MUTATION_FIELD_NUMBER: _builtins.int
     HAS_NAMED_EFFECT_FIELD_NUMBER: _builtins.int
+    EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
     name: _builtins.str
@@ -758,6 +760,10 @@ class BeginStep(_message.Message):
     mutation: _builtins.bytes
     has_named_effect: _builtins.bool
     """Derive the effect key from the step's name instead of the position of its first attempt."""
+    expected_seq: _builtins.int
+    """as in Append"""
+    elapsed_ms: _builtins.int
+    """how long before this command the attempt began"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -773,12 +779,16 @@ class BeginStep(_message.Message):
         retry_of: _builtins.int = ...,
         mutation: _builtins.bytes = ...,
         has_named_effect: _builtins.bool = ...,
+        expected_seq: _builtins.int | None = ...,
+        elapsed_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "epoch", b"epoch", "has_named_effect", b"has_named_effect", "idempotency", b"idempotency", "mutation", b"mutation", "name", b"name", "retry_of", b"retry_of", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "expected_seq", b"expected_seq", "has_named_effect", b"has_named_effect", "idempotency", b"idempotency", "mutation", b"mutation", "name", b"name", "retry_of", b"retry_of", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
+    _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
 
 Global___BeginStep: _TypeAlias = BeginStep  # noqa: Y015
 

@@ -106,6 +106,11 @@ def _watch(request: Any) -> Sequence[Need]:
     return _list_agents(request) if request.agent_prefix.startswith(QUESTIONS) else _any(READ)(request)
 
 
+def _acquire_lease(request: Any) -> Sequence[Need]:
+    """The lease of a run comes with its kept results."""
+    return (*_agent(WRITE)(request), *(_agent(READ)(request) if request.run_prefix else ()))
+
+
 def _describe_lease(request: Any) -> Sequence[Need]:
     """A pause needs it. A writer learns the same when it tries to acquire the lease."""
     (reading,), (writing,) = _agent(READ)(request), _agent(WRITE)(request)
@@ -281,7 +286,7 @@ RIGHTS: Final[Mapping[str, Row]] = {
     ),
     **_rows(
         "LeaseService",
-        AcquireLease=_agent(WRITE),
+        AcquireLease=_acquire_lease,
         RenewLease=_agent(WRITE),
         RenewLeases=_renew_leases,
         ReleaseLease=_agent(WRITE),

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from tallystick_node.core import checks, limits
 from tallystick_node.core.logs import MutationEvent
+from tallystick_node.core.runs import has_ended_run
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.steps import StepRecord, StepStatus, TurnRecord, step_not_found
 from tallystick_node.core.types import LogRecord, Target
@@ -57,6 +58,9 @@ STEP_COLUMNS: Final = (
 
 TURN_SELECT: Final = "SELECT log, begun_seq, begun_position, ended_seq, ended_position, sum FROM turns"
 """Start of each query whose rows `turn_of` reads. Only with `ended_seq > 0` it uses the partial index."""
+
+RUN_START_STEPS: Final = 200
+"""Maximum number of steps that come with the lease of a run. The client lists those of a longer run."""
 
 _STATUSES: Final = {int(status): status for status in StepStatus}
 _STEP_UPSERT: Final = "INSERT OR REPLACE INTO steps VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
@@ -226,14 +230,16 @@ class StepQueries:
         Raises:
             NotFound: the log does not exist.
         """
-        log = checks.find_log(self._tables, target)
-        with ExitStack() as stack:
-            streams = [
-                stack.enter_context(closing(self._newest(link, up_to, after, with_ends)))
-                for link, up_to in self._steps.lineage(log)
-            ]
-            reads = streams[0] if len(streams) == 1 else _first_of_each(streams)
+        with self._reading(checks.find_log(self._tables, target), after, with_ends) as reads:
             return take_page(reads, limit, limits.PAGE_BYTES, _end_bytes)
+
+    def of_newest_run(self, target: Target, prefix: str) -> Page[StepRead]:
+        """Return the steps with the prefix of a function's runs, by name, up to the first that has ended a run."""
+        log = self._tables.log(target)
+        if log is None:
+            return Page([], more=False)
+        with self._reading(log, prefix, with_ends=True) as reads:
+            return take_page(_until_ended(reads, prefix), RUN_START_STEPS, limits.PAGE_BYTES, _end_bytes)
 
     def results(self, target: Target, after: str, limit: int) -> Page[StepReturnValue]:
         """Return the return values of a log's completed steps whose names sort after `after`, by name.
@@ -260,6 +266,16 @@ class StepQueries:
         """Return the sequence number at which the open turn started, or 0 if there is none."""
         turn = self._steps.newest_turn(log)
         return turn.begun_seq if turn is not None and not turn.ended_seq else 0
+
+    @contextmanager
+    def _reading(self, log: LogRecord, after: str, with_ends: bool) -> Iterator[Iterator[StepRead]]:
+        """Yield the steps of a log and of the history that it shares, by name."""
+        with ExitStack() as stack:
+            streams = [
+                stack.enter_context(closing(self._newest(link, up_to, after, with_ends)))
+                for link, up_to in self._steps.lineage(log)
+            ]
+            yield streams[0] if len(streams) == 1 else _first_of_each(streams)
 
     def _newest(self, log: LogRecord, up_to: int, after: str, with_ends: bool) -> Generator[StepRead, None, None]:
         """Yield the newest attempt of each step that was started in one log up to a sequence number, by name."""
@@ -385,6 +401,15 @@ def _first_of_each(streams: list[Generator[StepRead, None, None]]) -> Iterator[S
         if read.record.name != last:
             last = read.record.name
             yield read
+
+
+def _until_ended(reads: Iterator[StepRead], prefix: str) -> Iterator[StepRead]:
+    for read in reads:
+        if not read.record.name.startswith(prefix):
+            return
+        yield read
+        if has_ended_run(read.record):
+            return
 
 
 def _result_bytes(read: StepReturnValue) -> int:

@@ -1,0 +1,277 @@
+"""A plain step takes one commit, and so do the start and the end of a run. The log is the same as with two."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+import pytest
+
+import tallystick
+from tallystick import Invalid, StaleOwner, StepStatus, ops
+from tallystick.leases.lease import Lease
+from tallystick.v1 import step_pb2
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.services.replicated_log import ReplicatedLog
+from tallystick_node.storage.state import steps as stored_steps
+from tests.simulated.harness.lost_answers import lost_answer
+from tests.simulated.workflows.harness import happened, note, simulated
+
+
+@pytest.fixture(autouse=True)
+def _nothing_has_happened():
+    happened.clear()
+
+
+def requests_of(client):
+    """Return a list that gets the method of each request that the client sends from now on."""
+    sent, once = [], client._calls.once
+
+    def counted(endpoint, method, request, **options):
+        sent.append(type(request).__name__.removesuffix("Request"))
+        return once(endpoint, method, request, **options)
+
+    client._calls.once = counted
+    return sent
+
+
+async def kinds(agent):
+    return [each.kind async for each in agent.log()]
+
+
+async def calls_of(agent):
+    steps = [step async for step in agent.steps.list(results=True) if "test_one_commit" in step.name]
+    return sorted(steps, key=lambda step: step.begun_seq)
+
+
+@tallystick.step
+async def nap(seconds):
+    happened.append(seconds)
+    await asyncio.sleep(seconds)
+    return len(happened)
+
+
+async def notes(_agent, count, stop=False):
+    for number in range(count):
+        await note(number)
+    if stop and "stopped" not in happened:
+        happened.append("stopped")
+        raise asyncio.CancelledError
+
+
+async def naps(_agent, *seconds):
+    return await asyncio.gather(*map(nap, seconds))
+
+
+@pytest.mark.parametrize("count", [0, 3])
+@simulated()
+async def test_a_run_takes_two_commits_and_one_for_each_step(_cluster, client, count, monkeypatch):
+    agent, proposals, propose = client.agent("a"), [], ReplicatedLog.propose
+    await client.agent("other").run(notes, 0)
+    monkeypatch.setattr(ReplicatedLog, "propose", lambda *args: proposals.append(1) or propose(*args))
+    sent = requests_of(client)
+    for _ in range(2):
+        await agent.run(notes, count)
+    assert sent == ["AcquireLease", *["EndStep"] * (count + 1)] * 2
+    assert len(proposals) == len(sent)
+    assert happened == [*range(count)] * 2
+    assert await kinds(agent) == ["step.begun", "step.completed"] * (count + 1) * 2
+    assert not (await agent.describe_lease()).is_held
+
+
+@pytest.mark.parametrize("most", [200, 2])
+@simulated()
+async def test_the_kept_results_come_with_the_lease_unless_they_are_too_many(_cluster, client, most, monkeypatch):
+    monkeypatch.setattr(stored_steps, "RUN_START_STEPS", most)
+    with suppress(asyncio.CancelledError):
+        await client.agent("a").run(notes, 3, stop=True)
+    sent = requests_of(client)
+    await client.agent("a").run(notes, 3, stop=True)
+    assert happened == [0, 1, 2, "stopped"]
+    assert sent == ["AcquireLease", *["ListSteps"] * (3 if most == 2 else 0), "EndStep"]
+
+
+@simulated()
+async def test_nothing_is_deferred_before_all_nodes_support_it(_cluster, client, monkeypatch):
+    monkeypatch.setattr(Replica, "version", 6)
+    await client.agent("other").run(notes, 0)
+    sent = requests_of(client)
+    await client.agent("a").run(notes, 1)
+    assert sent == ["AcquireLease", *["BeginStep", "EndStep"] * 2, "ReleaseLease"]
+
+
+@simulated()
+async def test_a_run_leaves_the_lease_of_its_caller_held(_cluster, client):
+    agent = client.agent("a")
+    async with agent.lease() as lease:
+        sent = requests_of(client)
+        await agent.run(notes, 1)
+        assert "BeginStep" not in sent
+        await agent.append(ops.set("/n", 1))
+        assert (await agent.describe_lease()).epoch == lease.epoch
+
+
+@simulated()
+async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(_cluster, client):
+    agent = client.agent("a")
+    running = asyncio.create_task(agent.run(naps, 0.05, 0.08, 5))
+    await asyncio.sleep(3)
+    assert [step.status for step in await calls_of(agent)] == [*[StepStatus.COMPLETED] * 2, StepStatus.BEGUN]
+    await running
+    durations = [(step.ended - step.begun).total_seconds() for step in await calls_of(agent)]
+    assert durations == pytest.approx([0.05, 0.08, 5], abs=0.015)
+
+
+@pytest.mark.parametrize("seconds", [0.099, 0.1, 0.1001, 0.101, 0.105])
+@simulated(nodes=3)
+async def test_a_step_that_ends_while_its_begin_is_on_its_way_begins_once(_cluster, client, seconds):
+    await client.agent("a").run(naps, seconds)
+    assert await kinds(client.agent("a")) == ["step.begun", "step.completed"] * 2
+
+
+@simulated()
+async def test_failed_and_cancelled_attempts_are_counted(_cluster, client):
+    @tallystick.step(backoff=0.01)
+    async def third_time():
+        happened.append("attempt")
+        if len(happened) == 1:
+            raise ConnectionError
+
+    @tallystick.step(backoff=0.01)
+    async def outer():
+        happened.append("outer")
+        async with asyncio.timeout(0.01 if happened.count("outer") == 1 else None):
+            await nap(0.05)
+
+    async def work(_agent):
+        await third_time()
+        await outer()
+
+    await client.agent("a").run(work)
+    steps = [step for step in await calls_of(client.agent("a"))]
+    assert [(step.attempt, step.status) for step in steps] == [(2, StepStatus.COMPLETED)] * 3
+
+
+@simulated()
+async def test_a_step_begins_before_its_inner_calls(_cluster, client):
+    @tallystick.step
+    async def outer():
+        await naps(None, 0, 0.01)
+
+    async def work(_agent):
+        await outer()
+
+    await client.agent("a").run(work)
+    first, *inner = await calls_of(client.agent("a"))
+    assert "outer" in first.name
+    assert [first.begun_seq < step.begun_seq < first.ended_seq for step in inner] == [True, True]
+
+
+@tallystick.step(name="one-commit-unkeyed", once_per="number")
+async def unkeyed(number):
+    happened.append(number)
+
+
+@tallystick.step
+async def keyed(number, effect_key):
+    happened.append((number, effect_key))
+
+
+@tallystick.step
+async def with_state(number, state):
+    happened.append((number, state))
+
+
+@pytest.mark.parametrize(("step", "effects"), [(note, 1), (unkeyed, 0), (keyed, 0), (with_state, 0)])
+@simulated()
+async def test_only_a_plain_step_runs_under_a_lease_that_was_revoked(cluster, client, step, effects):
+    async def work(agent):
+        async with cluster.connect() as other:
+            await other.agent("a").release_lease(agent.epoch)
+            async with other.agent("a").lease():
+                await step(1)
+
+    with pytest.raises(StaleOwner):
+        await client.agent("a").run(work)
+    assert len(happened) == effects
+    assert [each async for each in client.agents()] == []
+
+
+@simulated()
+async def test_no_step_runs_under_a_lease_that_has_run_out(cluster, client, monkeypatch):
+    monkeypatch.setattr(Lease, "_renew_until_lost", lambda _: asyncio.Event().wait())
+
+    async def work(_agent):
+        async with cluster.connect() as other, other.agent("a").lease():
+            await note(1)
+
+    with pytest.raises(StaleOwner):
+        await client.agent("a").run(work, ttl_s=2)
+    assert happened == []
+
+
+@simulated()
+async def test_a_result_that_a_delayed_write_has_stored_wins(_cluster, client):
+    @tallystick.step
+    async def overtaken():
+        (name,) = tallystick.runs.scope.CURRENT.get().run._log._deferred.unstored
+        await agent.steps.begin(name)
+        await agent.steps.complete(name, 1, "first")
+        return "second"
+
+    async def work(_agent):
+        return await overtaken()
+
+    agent = client.agent("a")
+    assert await agent.run(work) == "first"
+
+
+@simulated()
+async def test_a_step_whose_answer_was_lost_is_not_repeated(_cluster, client):
+    await lost_answer(client, "EndStep", client.agent("a").run(notes, 1))
+    await client.agent("a").run(notes, 1)
+    assert happened == [0]
+
+
+@simulated()
+async def test_the_end_of_a_run_can_be_sent_again_after_it_has_released_the_lease(_cluster, client, caplog):
+    once = client._calls.once
+
+    async def twice(endpoint, method, request, **options):
+        if getattr(request, "releases_lease", False):
+            await once(endpoint, method, request, **options)
+            await other.__aenter__()
+        return await once(endpoint, method, request, **options)
+
+    other, client._calls.once = client.agent("a").lease(), twice
+    with caplog.at_level(logging.WARNING, "tallystick"):
+        await client.agent("a").run(notes, 0)
+    assert (await client.agent("a").describe_lease()).is_held
+    assert await kinds(client.agent("a")) == ["step.begun", "step.completed"]
+    assert caplog.messages == []
+    await other.release()
+
+
+@simulated()
+async def test_the_end_of_a_run_withdraws_a_question_that_only_an_earlier_execution_has_asked(_cluster, client):
+    async def work(agent):
+        if not happened:
+            happened.append("asking")
+            await agent.ask("Go on?")
+
+    asking = asyncio.create_task(client.agent("a").run(work))
+    await asyncio.sleep(2)
+    asking.cancel()
+    await asyncio.wait([asking])
+    assert len([each async for each in client.questions()]) == 1
+    await client.agent("a").run(work)
+    assert [each async for each in client.questions()] == []
+
+
+@pytest.mark.parametrize("fields", [{"attempt": 1}, {"attempt": 2, "epoch": 1}])
+@simulated()
+async def test_only_a_first_attempt_under_a_lease_begins_with_its_end(_cluster, client, fields):
+    request = step_pb2.EndStepRequest(agent=client.agent("a")._ref, name="s", result=b"1", begins=True, **fields)
+    with pytest.raises(Invalid, match="only for attempt 1"):
+        await client._calls.write(lambda node: node.steps.EndStep, request, key="", timeout_s=None)
