@@ -90,6 +90,7 @@ def connect(
     store_old_key: str | bytes | None = None,
     secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
+    previews: bool = False,
 ) -> Client:
     """Create a client of one namespace. It connects with its first call.
 
@@ -119,6 +120,7 @@ def connect(
         store_old_key: stores that have this key get `store_key` instead. None: that of `TALLYSTICK_STORE_OLD_KEY`.
         secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
         redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
+        previews: store the arguments of each step of a run in short, without secrets, for people (`Step.preview`).
 
     Raises:
         Invalid: an endpoint is not a valid address, the timeout is not above 0, or the upcasters have a gap.
@@ -145,6 +147,7 @@ def connect(
         store_old_key=store_old_key,
         secrets=secrets,
         redact=redact,
+        previews=previews,
     )
 
 
@@ -172,6 +175,7 @@ class Client:
         store_old_key: str | bytes | None = None,
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
+        previews: bool = False,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
         bearer = _token_of(token, tls, folder)
@@ -185,6 +189,7 @@ class Client:
             pool, timeout_s=timeout_s, runtime=runtime, versions=versions, observing=observing, token=bearer
         )
         self._calls.store_keys, self._calls.guard = keys, _guard_of(entries, self._calls, redact=redact)
+        self._previews = previews
         self._secrets = Secrets(self._calls, entries)
         self._calls.renewals, self._calls.client = Renewals(self._calls), self
         if folder is not None:

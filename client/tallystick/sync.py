@@ -153,6 +153,7 @@ def connect(
     store_old_key: str | bytes | None = None,
     secrets: Iterable[SecretSource | SubjectKeys] = (),
     redact: bool = False,
+    previews: bool = False,
 ) -> SyncClient:
     """Create a client of one namespace. It connects with its first call.
 
@@ -182,6 +183,7 @@ def connect(
         store_old_key: stores that have this key get `store_key` instead. None: that of `TALLYSTICK_STORE_OLD_KEY`.
         secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
         redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
+        previews: store the arguments of each step of a run in short, without secrets, for people (`Step.preview`).
 
     Raises:
         Invalid: an endpoint is not a valid address, the timeout is not above 0, or the upcasters have a gap.
@@ -203,6 +205,7 @@ def connect(
         store_old_key=store_old_key,
         secrets=secrets,
         redact=redact,
+        previews=previews,
     )
     return SyncClient(Portal(), inner)
 

@@ -56,7 +56,7 @@ class Since(enum.IntEnum):
     CONTEXT_MAINTENANCE = 7
     """Nodes trim contexts, show the late edits that they kept aside, and take keys for versions and compactions."""
     DEFERRED_BEGINS = 7
-    """The request that ends a step can also begin it, and release the lease."""
+    """The end of a step can also begin it, release the lease, and have a preview. A begin can have arguments."""
     EXACT_CONVERSION = 7
     """Nodes hand back or keep aside the late updates that they cannot convert exactly."""
     WORKFLOWS = 7

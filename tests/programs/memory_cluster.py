@@ -134,7 +134,8 @@ class _Namespace:
                 if name.endswith(".ended") and is_completed:
                     break
         has_questions = any(name.startswith(prefix_of_questions(agent)) for name in self._logs)
-        start = {"steps": steps, "has_all_steps": True, "has_questions": has_questions} if request.run_prefix else None
+        seq = len(self._logs.get(agent, _Log()).mutations)
+        start = {"steps": steps, "has_all_steps": True, "has_questions": has_questions, "seq": seq}
         return lease_pb2.AcquireLeaseResponse(lease=lease, may_defer_begins=True, run_start=start)
 
     def ReleaseLease(self, _request):
@@ -177,6 +178,10 @@ class _Namespace:
             step.status != step_pb2.STEP_STATUS_COMPLETED and step.attempt == request.retry_of
         )
         if is_granted:
+            if request.call:
+                if request.expected_seq != len(self._logs.get(request.agent.agent, _Log()).mutations):
+                    raise Conflict("the log ends elsewhere")
+                self._append(request, state_pb2.Mutation(kind="tallystick.call", payload=request.call))
             seq = self._append(request, state_pb2.Mutation(kind="step.begun", cause=request.cause))
             step = self._log(request).steps[request.name] = step_pb2.StepInfo(
                 name=request.name,

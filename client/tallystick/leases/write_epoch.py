@@ -75,6 +75,8 @@ class WriteEpoch:
         self._upkeep = _NO_UPKEEP
         self.undecided_writes = 0
         """The number of writes that were sent and got no answer, so that they may still be applied."""
+        self.sent_writes = 0
+        """The number of all writes that were sent."""
         self.gate: PauseGate | None = None
         """Set during a run: its writes wait while it is paused."""
 
@@ -169,6 +171,7 @@ class WriteEpoch:
 
     async def _counted(self, send: Callable[[], Awaitable[T]]) -> T:
         self.undecided_writes += 1
+        self.sent_writes += 1
         try:
             answer = await send()
         except (Refused, Unavailable):

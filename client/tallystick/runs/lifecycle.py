@@ -199,6 +199,8 @@ class Runs:
                 await stack.enter_async_context(lease)
             else:
                 await self._settle()
+            if lease.start is not None:
+                self._agent._step_requests.saw_end_of_log(lease.start.seq)  # noqa: SLF001 - no part of the public class
             is_free = lease.start is not None and not lease.start.is_pause_asked
             gate = await stack.enter_async_context(self._pauses.granting(is_claimed=is_free))
             stack.callback(self._agent.steps.forget)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias, cast
 
@@ -12,9 +12,11 @@ from tallystick._model.log import Consistency, Operation, OperationKind
 from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.runs.agent_step import NOT_BEGUN
 from tallystick.runs.deferred import DeferredBegin, DeferredSteps
+from tallystick.runs.previews import preview_of
 from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.step_values import StepStatus
+from tallystick.runs.steps import LogHasMovedError, StepExtras
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -69,6 +71,7 @@ class RunLog(Protocol):
         change: Change | None = None,
         cause: str = "",
         may_defer: bool = False,
+        shown: Mapping[str, JSON] | None = None,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none.
 
@@ -78,6 +81,7 @@ class RunLog(Protocol):
             change: changes the state in the entry that completes the step.
             cause: that of its entries, unless it has `arguments`.
             may_defer: the step belongs to this run, and its effect needs no key, so its begin can go with its end.
+            shown: the arguments for its preview.
         """
 
     async def store_begin(self, name: str) -> None:
@@ -99,13 +103,13 @@ class AgentLog:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._arguments = CallArguments(agent)
+        self._writer, self._fence = agent._step_requests, agent._fence  # noqa: SLF001 - no part of the public class
+        self._has_previews = agent.client._previews  # noqa: SLF001
         self._deferred: DeferredSteps | None = None
 
     def defer_begins(self, begun: Iterable[str]) -> None:
         """Store plain steps with one commit from now on. `begun` has the names of all that the run has begun."""
-        agent = self._agent
-        writer, fence = agent._step_requests, agent._fence  # noqa: SLF001 - they are no part of the public class
-        self._deferred = DeferredSteps(agent.steps, writer, fence, begun, self._store_again)
+        self._deferred = DeferredSteps(self._agent.steps, self._writer, self._fence, begun, self._store_again)
 
     def deferred_begin(self, name: str) -> DeferredBegin | None:
         """Return the begin of a step's attempt if it was deferred, until its end is stored. Any thread may ask."""
@@ -133,13 +137,24 @@ class AgentLog:
         change: Change | None = None,
         cause: str = "",
         may_defer: bool = False,
+        shown: Mapping[str, JSON] | None = None,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
-        if self._deferred is not None and self._deferred.take(name) and may_defer:
-            return await self._deferred.run(name, lambda: effect(""), cause)
-        await self.store_begin(name)  # An attempt that was cancelled counts too.
-        if arguments is not None and self._agent.steps.loaded(name) is None:
-            cause = await self._arguments.record(name, arguments)
+        writer, is_supported = self._writer, self._fence.deferring_s() > 0
+        preview = preview_of(shown, writer.calls.guard) if shown and self._has_previews and is_supported else ""
+        with writer.adding(name, StepExtras(preview)) if preview else nullcontext():
+            if self._deferred is not None and self._deferred.take(name) and may_defer:
+                return await self._deferred.run(name, lambda: effect(""), cause)
+            await self.store_begin(name)  # An attempt that was cancelled counts too.
+            if arguments is None or self._agent.steps.loaded(name) is not None:
+                return await self._step(name, effect, repeats, change, cause)
+            last_seq = writer.likely_seq() if is_supported else None
+            if last_seq is not None and (call := self._arguments.with_begin(name, arguments, last_seq)):
+                with suppress(LogHasMovedError), writer.adding(name, StepExtras(preview, call[0], last_seq)):
+                    return await self._step(name, effect, repeats, change, call[1])
+            return await self._step(name, effect, repeats, change, await self._arguments.record(name, arguments))
+
+    async def _step(self, name: str, effect: Effect, repeats: bool, change: Change | None, cause: str) -> JSON:
         if not repeats:
             self._agent.steps.retries.discard(name)  # a supervisor would let it run again
         policy: Literal["retry", "raise"] = "retry" if repeats else "raise"

@@ -7,6 +7,9 @@ Before each attempt, an event of the kind `tallystick.call` gets the step's name
     difference    how their JSON text differs from that of the previous call of the same function, which is the event at
                   the seq `base`. `first` is the seq of the complete copy with which these differences begin.
 
+The cause of the attempt's begin names the seq of that event. Small arguments go in the same commit as the begin, if the
+client knows where the log ends.
+
 A new complete copy is stored once the differences together are as large as the last one. So a chat that is passed to
 each call takes space in proportion to its length, and reading one call reads about twice its size.
 """
@@ -82,6 +85,16 @@ class CallArguments:
         self._agent = agent
         self._results = agent.steps.results
         self._last: dict[str, _Recorded] = {}
+
+    def with_begin(self, name: str, arguments: Mapping[str, JSON], last_seq: int) -> tuple[bytes, str] | None:
+        """Return the payload of the event and the cause for a begin that appends both after a seq.
+
+        Return None for large arguments, which `record` stores.
+        """
+        data = self._results.text(dict(arguments))
+        if len(data) > WHOLE_BYTES:
+            return None
+        return encode({"step": name, "arguments": decode(data)}), f"{_CAUSE}{last_seq + 1}"
 
     async def record(self, name: str, arguments: Mapping[str, JSON]) -> str:
         """Record the arguments for the next attempt at a step, and return the cause with which that must begin.

@@ -422,6 +422,7 @@ class Run:
                 cause="" if step.once_per else call.cause,
                 # The answer to a begin has the key, and shows whether the state in memory is still the newest.
                 may_defer=not (step.once_per or step.takes_key or has_state or call.needs_origin),
+                shown=step_call.given,
             )
 
     async def _repeat(self, call: StepCall, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:

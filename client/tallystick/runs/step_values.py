@@ -69,6 +69,8 @@ class Step:
         error: error of a failed step; None if it was not requested.
         refused_change_json: a change of the state that was refused when the step completed, and is not made yet, as
             JSON text; else empty.
+        preview: its arguments in short, if it has ended in a run of a client with `previews`, and its result or error
+            was requested; else empty.
     """
 
     name: str
@@ -85,6 +87,7 @@ class Step:
     result_json: bytes = b""
     error: StepError | None = None
     refused_change_json: bytes = b""
+    preview: str = ""
 
     @property
     def refused_change(self) -> JSON:
@@ -110,6 +113,11 @@ class Step:
     def ended(self) -> datetime | None:
         """When it completed or failed; None if it has not."""
         return to_time(self.ended_unix_ms) if self.ended_seq else None
+
+    @property
+    def duration_s(self) -> float | None:
+        """How long this attempt took, in seconds; None if it has not ended."""
+        return (self.ended_unix_ms - self.begun_unix_ms) / 1000 if self.ended_seq else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,9 @@ the change. The next call that has a change makes it, without the effect and onl
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias, TypeVar, cast
 
@@ -18,7 +19,7 @@ from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Operation
 from tallystick._model.pickled import reads_older_pickles
 from tallystick._rpc.calls import Calls, Method
-from tallystick.errors import Invalid, NotFound, Reason, Refused, TallystickError, Unavailable
+from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Unavailable
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.large_results import LargeResults
@@ -387,6 +388,31 @@ def _results_in(page: step_pb2.ListStepsResponse) -> dict[str, bytes]:
     return {each.name: each.result for each in page.steps if each.status == step_pb2.STEP_STATUS_COMPLETED}
 
 
+class LogHasMovedError(Conflict):
+    """A step has not begun, since the event with its arguments would not have got the seq that its cause names."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepExtras:
+    """What a run adds to the requests of a step.
+
+    Attributes:
+        preview: goes with its end.
+        call: the payload of the event with its arguments, which goes with its begin if the log ends at `expected_seq`.
+    """
+
+    preview: str = ""
+    call: bytes = b""
+    expected_seq: int = 0
+
+    def add_to(self, request: object) -> None:
+        """Set the fields that a request has."""
+        if isinstance(request, step_pb2.EndStepRequest | step_pb2.CompleteStepRequest):
+            request.preview = self.preview
+        elif self.call and isinstance(request, step_pb2.BeginStepRequest):
+            request.call, request.expected_seq = self.call, self.expected_seq
+
+
 class StepRequests:
     """Sends the writes of one agent's steps and turns."""
 
@@ -396,6 +422,29 @@ class StepRequests:
         self.actor = actor
         self.kept_state = KeptState()
         self._fence = fence
+        self._last_entry: tuple[int, int] | None = None
+        """The seq of the newest known entry, and the number of writes that the `Agent` object had sent by then."""
+
+    def saw_end_of_log(self, seq: int) -> None:
+        """Record where the log ends now."""
+        self._last_entry = (seq, self._fence.sent_writes)
+
+    def likely_seq(self) -> int | None:
+        """Return where the log probably ends; None if that is not known, as after an append."""
+        if self._last_entry is None or self._fence.undecided_writes:
+            return None
+        seq, sent_writes = self._last_entry
+        return seq if sent_writes == self._fence.sent_writes else None
+
+    @contextmanager
+    def adding(self, name: str, extras: StepExtras) -> Iterator[None]:
+        """Add something to the requests that the code within the block sends for a step."""
+        outer = _EXTRAS.get()
+        _EXTRAS.set((self, name, extras))
+        try:
+            yield
+        finally:
+            _EXTRAS.set(outer)  # A token would be refused if the garbage collector closes the coroutine.
 
     async def write(
         self,
@@ -414,6 +463,8 @@ class StepRequests:
         request.agent.CopyFrom(self.ref)
         request.idempotency_key = self.calls.key(idempotency_key)
         request.epoch, request.actor = self._fence.epoch, self.actor
+        if (extras := _EXTRAS.get()) is not None and extras[:2] == (self, getattr(request, "name", "")):
+            extras[2].add_to(request)
         observing, log = self.calls.observing, (self.ref.agent, self.ref.branch or MAIN)
         news = observing.news(*log)
         if news is not None:
@@ -425,9 +476,18 @@ class StepRequests:
             sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
             return sending if begins else self.calls.background.complete(sending, self.ref.agent)
 
-        kept_seq = self.kept_state.seq
-        answer = await self._fence.send(request, send)
+        kept_seq, sent_writes = self.kept_state.seq, self._fence.sent_writes + 1
+        has_call = isinstance(request, step_pb2.BeginStepRequest) and bool(request.call)
+        try:
+            answer = await self._fence.send(request, send)
+        except Conflict as error:
+            if has_call and error.reason is Reason.SEQ_CONFLICT:
+                raise LogHasMovedError(error.message) from None
+            raise
         first_seq = seq = _written_seq(answer)
+        if has_call and seq:
+            first_seq -= 1
+            self.kept_state.saw_entry(first_seq)
         if isinstance(request, step_pb2.EndStepRequest) and request.begins:
             begun_seq = cast("step_pb2.EndStepResponse", answer).step.begun_seq
             self.kept_state.saw_entry(begun_seq)
@@ -439,10 +499,16 @@ class StepRequests:
             changes = request.operations if isinstance(request, step_pb2.CompleteStepRequest) else []
             self.kept_state.saw_entry(seq, [convert.operation(each) for each in changes])
         if seq:
+            self._last_entry = (seq, sent_writes)
             observing.record_carried(*log, news)
             observing.record_write(*log, first_seq, seq, b"")
         self.calls.session.saw(answer.revision if isinstance(answer, step_pb2.TurnResponse) else answer.step.revision)
         return answer
+
+
+_EXTRAS: Final[ContextVar[tuple[StepRequests, str, StepExtras] | None]] = ContextVar(
+    "tallystick_step_extras", default=None
+)
 
 
 def _written_seq(answer: step_pb2.BeginStepResponse | step_pb2.EndStepResponse | step_pb2.TurnResponse) -> int:

@@ -188,6 +188,7 @@ class _Memory:
         change: Change | None = None,
         cause: str = "",  # noqa: ARG002
         may_defer: bool = False,  # noqa: ARG002
+        shown: Mapping[str, JSON] | None = None,  # noqa: ARG002
     ) -> JSON:
         if name not in self._results:
             self._results[name] = encode(await effect(hashlib.sha256(name.encode()).hexdigest()[:32]))

@@ -88,6 +88,7 @@ class StepInfo(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     REFUSED_CHANGE_FIELD_NUMBER: _builtins.int
+    PREVIEW_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     status: Global___StepStatus.ValueType
     attempt: _builtins.int
@@ -107,6 +108,8 @@ class StepInfo(_message.Message):
     """if completed: JSON text; empty unless requested"""
     refused_change: _builtins.bytes
     """if completed: a refused state change, as submitted, until it is applied"""
+    preview: _builtins.str
+    """if ended: its arguments in short, if the client sent them; empty unless requested"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
         """revision of its newest mutation"""
@@ -132,10 +135,11 @@ class StepInfo(_message.Message):
         result: _builtins.bytes = ...,
         error: Global___StepError | None = ...,
         refused_change: _builtins.bytes = ...,
+        preview: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "name", b"name", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "attempt", b"attempt", "begun_seq", b"begun_seq", "begun_unix_ms", b"begun_unix_ms", "effect_key", b"effect_key", "ended_seq", b"ended_seq", "ended_unix_ms", b"ended_unix_ms", "epoch", b"epoch", "error", b"error", "name", b"name", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "revision", b"revision", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -155,6 +159,8 @@ class BeginStepRequest(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    CALL_FIELD_NUMBER: _builtins.int
+    EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     retry_of: _builtins.int
     """The unfinished or failed attempt to retry. 0: begin the step only if it has never begun."""
@@ -169,6 +175,12 @@ class BeginStepRequest(_message.Message):
     """How long the side effect has been running, if the client deferred this request. The step's `begun_unix_ms` is
     that much earlier than its mutation.
     """
+    call: _builtins.bytes
+    """Older nodes ignore the next fields: set them only if AcquireLeaseResponse had `may_defer_begins`.
+    JSON text. If the attempt begins, an event of the kind tallystick.call with this payload is appended before it.
+    """
+    expected_seq: _builtins.int
+    """if the attempt would begin: refused as Conflict unless the log ends here"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -188,12 +200,16 @@ class BeginStepRequest(_message.Message):
         actor: _builtins.str = ...,
         observed: _common_pb2.Observed | None = ...,
         elapsed_ms: _builtins.int = ...,
+        call: _builtins.bytes = ...,
+        expected_seq: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "observed", b"observed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "expected_seq", b"expected_seq", "observed", b"observed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "idempotency_key", b"idempotency_key", "input_digest", b"input_digest", "name", b"name", "observed", b"observed", "retry_of", b"retry_of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "call", b"call", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "input_digest", b"input_digest", "name", b"name", "observed", b"observed", "retry_of", b"retry_of"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
+    _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
 
 Global___BeginStepRequest: _TypeAlias = BeginStepRequest  # noqa: Y015
 
@@ -249,6 +265,7 @@ class EndStepRequest(_message.Message):
     BEGINS_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     RELEASES_LEASE_FIELD_NUMBER: _builtins.int
+    PREVIEW_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     attempt: _builtins.int
     result: _builtins.bytes
@@ -258,13 +275,15 @@ class EndStepRequest(_message.Message):
     epoch: _builtins.int
     actor: _builtins.str
     begins: _builtins.bool
-    """Older nodes ignore the next three fields: set them only if AcquireLeaseResponse had `may_defer_begins`.
+    """Older nodes ignore the next fields: set them only if AcquireLeaseResponse had `may_defer_begins`.
     Begin the step in the same commit, unless it has begun. Only for attempt 1 of a step that is safe to repeat.
     """
     elapsed_ms: _builtins.int
     """with `begins`: as in BeginStepRequest"""
     releases_lease: _builtins.bool
     """release the lease with this `epoch` in the same commit, even if the end is refused"""
+    preview: _builtins.str
+    """the step's arguments in short, for people; at most 800 bytes"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -289,10 +308,11 @@ class EndStepRequest(_message.Message):
         begins: _builtins.bool = ...,
         elapsed_ms: _builtins.int = ...,
         releases_lease: _builtins.bool = ...,
+        preview: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "end", b"end", "error", b"error", "observed", b"observed", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "begins", b"begins", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "end", b"end", "epoch", b"epoch", "error", b"error", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "releases_lease", b"releases_lease", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "attempt", b"attempt", "begins", b"begins", "cause", b"cause", "elapsed_ms", b"elapsed_ms", "end", b"end", "epoch", b"epoch", "error", b"error", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "preview", b"preview", "releases_lease", b"releases_lease", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["result", "error"]  # noqa: Y015
     _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
@@ -344,6 +364,7 @@ class CompleteStepRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
+    PREVIEW_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     attempt: _builtins.int
     result: _builtins.bytes
@@ -358,6 +379,8 @@ class CompleteStepRequest(_message.Message):
     idempotency_key: _builtins.str
     epoch: _builtins.int
     actor: _builtins.str
+    preview: _builtins.str
+    """as in EndStepRequest"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -384,10 +407,11 @@ class CompleteStepRequest(_message.Message):
         epoch: _builtins.int = ...,
         actor: _builtins.str = ...,
         observed: _common_pb2.Observed | None = ...,
+        preview: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "agent", b"agent", "expected_seq", b"expected_seq", "observed", b"observed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "operations", b"operations", "refused_change", b"refused_change", "result", b"result", "schema_version", b"schema_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "agent", b"agent", "attempt", b"attempt", "cause", b"cause", "epoch", b"epoch", "expected_seq", b"expected_seq", "idempotency_key", b"idempotency_key", "name", b"name", "observed", b"observed", "operations", b"operations", "preview", b"preview", "refused_change", b"refused_change", "result", b"result", "schema_version", b"schema_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015

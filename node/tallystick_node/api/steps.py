@@ -33,9 +33,11 @@ from tallystick_node.core.types import Refusal, Target
 from tallystick_node.encoding.commands import batch_commands, encode_command, encode_request
 from tallystick_node.encoding.steps import (
     Failure,
+    call_mutation,
     completed_mutation,
     failed_mutation,
     failure_of,
+    preview_of,
     refused_change_of,
     result_of,
     step_begun_mutation,
@@ -91,8 +93,12 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             epoch=request.epoch,
             actor=calls.actor(context, request.actor),
             has_named_effect=self._log.version >= Since.STEP_CHANGES,
+            expected_seq=request.expected_seq if request.HasField("expected_seq") else None,
             elapsed_ms=request.elapsed_ms,
+            call=call_mutation(request.call) if request.call else None,
         )
+        if command.expected_seq is not None:  # `submit` takes 0 for a field that isn't set.
+            await self._log.wait_version(Since.DEFERRED_BEGINS, "a condition for the begin of a step", timeout_s)
         done = await self._log.submit(command, timeout_s, StepResult, key=request.idempotency_key)
         return step_pb2.BeginStepResponse(
             header=self._headers.make(),
@@ -104,13 +110,14 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
 
     @calls.unary
     async def EndStep(self, request: step_pb2.EndStepRequest, context: Context) -> step_pb2.EndStepResponse:
+        await self._check_preview(request, context)
         name, attempt, cause, observed = request.name, request.attempt, request.cause, _observed(request)
         match request.WhichOneof("end"):
             case "result":
-                mutation = completed_mutation(name, attempt, request.result, cause, observed)
+                mutation = completed_mutation(name, attempt, request.result, cause, observed, preview=request.preview)
             case "error":
                 failure = Failure(request.error.type, request.error.message)
-                mutation = failed_mutation(name, attempt, failure, cause, observed)
+                mutation = failed_mutation(name, attempt, failure, cause, observed, preview=request.preview)
             case _:
                 raise Invalid("a step must end with either a result or an error", metadata={"field": "end"})
         command = EndStep(
@@ -176,6 +183,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             raise Unavailable(
                 "a step can change the state only once all nodes are upgraded to this version", reason=Reason.BEHIND
             )
+        await self._check_preview(request, context)
         await catch_up_for_adds(self._log, request.operations, timeout_s)
         check_adds(self._log.version, request.operations)
         mutation = completed_mutation(
@@ -187,6 +195,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
             operations=request.operations,
             schema_version=request.schema_version,
             refused_change=request.refused_change,
+            preview=request.preview,
         )
         command = EndStep(
             time_unix_ms=self._log.unix_ms(),
@@ -255,12 +264,21 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         done = await self._log.submit(command, calls.timeout_s(context), TurnResult, key=request.idempotency_key)
         return _turn_response(done, header=self._headers.make())
 
+    async def _check_preview(
+        self, request: step_pb2.EndStepRequest | step_pb2.CompleteStepRequest, context: Context
+    ) -> None:
+        """Older nodes would not find the result behind a preview."""
+        if request.preview:
+            await self._log.wait_version(Since.DEFERRED_BEGINS, "the preview of a step", calls.timeout_s(context))
+
     def _step(self, target: Target, record: StepRecord, end: MutationEvent | None) -> step_pb2.StepInfo:
         info = _info(record, effect_key=effect_key(self._replica.effects_id, target, record))
         if end is not None and record.status.is_completed:
             info.result, info.refused_change = result_of(end.raw, record), refused_change_of(end.raw, record)
         elif end is not None:
             info.error.type, info.error.message = failure_of(end.raw, record)
+        if end is not None:
+            info.preview = preview_of(end.raw, record)
         return info
 
 
@@ -281,5 +299,5 @@ _info: Final = messages.fields(
     given=("effect_key",),
     revision=("", lambda record: messages.revision(record.ended_position or record.begun_position)),
     status=lambda status: int(StepStatus.COMPLETED if status.is_completed else status),
-    omit=("effect_origin", "begun_position", "ended_position", "result", "error", "refused_change"),
+    omit=("effect_origin", "begun_position", "ended_position", "result", "error", "refused_change", "preview"),
 )

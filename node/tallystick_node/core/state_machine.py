@@ -130,6 +130,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
             has_named_effect=Since.STEP_CHANGES,
             expected_seq=Since.DEFERRED_BEGINS,
             elapsed_ms=Since.DEFERRED_BEGINS,
+            call=Since.DEFERRED_BEGINS,
         ),
         _command(steps.EndStep, steps.end_step, is_change_refused=Since.STEP_CHANGES),
         _command(steps.BeginTurn, steps.begin_turn),

@@ -36,8 +36,9 @@ class BeginStep:
         retry_of: an attempt that failed or whose outcome is unknown; 0 to start the first one.
         has_named_effect: a first attempt gets an effect key that is made of the step's name.
         mutation: appended to the log if the attempt starts.
-        expected_seq: as in `Append`, if the attempt starts. It is never 0.
+        expected_seq: as in `Append`, if the attempt starts.
         elapsed_ms: how long the attempt has been running, if the client has deferred this command.
+        call: an event with the step's arguments, which is appended before `mutation`.
     """
 
     time_unix_ms: int
@@ -51,6 +52,7 @@ class BeginStep:
     has_named_effect: bool = False
     expected_seq: int | None = None
     elapsed_ms: int = 0
+    call: Mutation | None = None
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -257,6 +259,10 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
     elif record.status.is_completed or record.attempt != command.retry_of:
         return _current_attempt(tables, record)
     checks.check_expected_seq(command.expected_seq, log.seq)
+    before: tuple[MutationEvent, ...] = ()
+    if command.call is not None:  # The begin after it cannot be refused, since it refers to no payload.
+        before = (_record(tables, log, replace(command, mutation=command.call, idempotency=None)),)
+        log = checks.find_log(tables, command.target)
     event = _record(tables, log, command)
     begun = StepRecord(
         name=command.name,
@@ -270,7 +276,7 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
         epoch=command.epoch,
     )
     tables.steps.save(log.number, begun)
-    return Applied(StepResult(event.position, begun, is_granted=True), (event,))
+    return Applied(StepResult(event.position, begun, is_granted=True), (*before, event))
 
 
 def end_step(tables: Tables, command: EndStep) -> Applied:

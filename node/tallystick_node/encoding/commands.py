@@ -441,6 +441,7 @@ _OWN_FORMATS: Final[Mapping[type[Unchecked], _Format]] = {
         },
         omit=("of", "name"),
     ),
+    BeginStep: _by_names(BeginStep, encode={"call": attrgetter("raw")}, decode={"call": decode_mutation}),
     StartRun: _by_names(StartRun, decode={"if_busy": IfBusy}),
     EndRun: _by_names(EndRun, decode={"status": RunStatus}),
     AddOutput: _by_names(

@@ -2,7 +2,7 @@
 
 Clients cannot append mutations of these kinds themselves. The payload is a JSON object in a fixed order. The result,
 error or note comes last, as the client wrote it, so that it is found without parsing. Before the result of a completed
-step there may be a description of its refused change.
+step there may be a description of its refused change, and before either the preview of its arguments.
 """
 
 from __future__ import annotations
@@ -35,6 +35,11 @@ STEP_COMPLETED: Final = "step.completed"
 STEP_FAILED: Final = "step.failed"
 TURN_BEGUN: Final = "turn.begun"
 TURN_ENDED: Final = "turn.ended"
+CALL: Final = "tallystick.call"
+"""The kind of the event with the arguments of a step. Clients also append it themselves."""
+PREVIEW_BYTES: Final = 800
+"""Maximum size of the preview of a step's arguments, in UTF-8."""
+_PREVIEW: Final = "preview"
 _NULL: Final = b"null"
 _REFUSED_CHANGE: Final = "refused_change"
 _parse_mutation: Final = state_pb2.Mutation.FromString
@@ -64,6 +69,11 @@ def step_begun_mutation(
     return _mutation(STEP_BEGUN, orjson.dumps(payload), cause, observed)
 
 
+def call_mutation(payload: bytes) -> Mutation:
+    """Return the event with the arguments of a step. `payload` is JSON text."""
+    return _mutation(CALL, _checked("call", payload), "", None)
+
+
 def completed_mutation(
     name: str,
     attempt: int,
@@ -74,6 +84,7 @@ def completed_mutation(
     operations: Sequence[state_pb2.Operation] = (),
     schema_version: int = 0,
     refused_change: bytes = b"",
+    preview: str = "",
 ) -> Mutation:
     """Return the mutation that completes an attempt.
 
@@ -86,22 +97,28 @@ def completed_mutation(
     if refused_change:
         check_bytes(_REFUSED_CHANGE, refused_change, limits.STEP_REFUSED_CHANGE_BYTES)
         refused = _checked(_REFUSED_CHANGE, refused_change.strip())
-        head = _head(name, attempt, _REFUSED_CHANGE) + refused + b"," + _member("result")
+        head = _head(name, attempt, preview) + _member(_REFUSED_CHANGE) + refused + b"," + _member("result")
     else:
-        head = _head(name, attempt, "result")
+        head = _head(name, attempt, preview) + _member("result")
     payload = head + _checked("result", result) + b"}"
     return _mutation(STEP_COMPLETED, payload, cause, observed, operations, schema_version)
 
 
 def failed_mutation(
-    name: str, attempt: int, failure: Failure, cause: str, observed: common_pb2.Observed | None = None
+    name: str,
+    attempt: int,
+    failure: Failure,
+    cause: str,
+    observed: common_pb2.Observed | None = None,
+    *,
+    preview: str = "",
 ) -> Mutation:
     """Return the mutation that ends an attempt with an error."""
     _check_attempt(name, attempt)
     check_bytes("error.type", failure.type.encode(), limits.NAME_CHARS)
     check_bytes("error.message", failure.message.encode(), limits.STEP_ERROR_BYTES)
     error = orjson.dumps({"type": failure.type, "message": failure.message})
-    return _mutation(STEP_FAILED, _head(name, attempt, "error") + error + b"}", cause, observed)
+    return _mutation(STEP_FAILED, _head(name, attempt, preview) + _member("error") + error + b"}", cause, observed)
 
 
 def turn_begun_mutation(
@@ -133,7 +150,7 @@ def refused_change_of(raw: bytes, record: StepRecord) -> bytes:
     """Return the description of a completed step's refused change as JSON text; empty if it was not refused."""
     if record.status is not StepStatus.CHANGE_REFUSED:
         return b""
-    return _split_end(raw, record.name, record.attempt, "result")[0]
+    return _split_end(raw, record.name, record.attempt, "result").refused_change
 
 
 def completed_result(raw: bytes, name: str, attempt: int) -> bytes:
@@ -145,7 +162,7 @@ def completed_result(raw: bytes, name: str, attempt: int) -> bytes:
     value = payload.removeprefix(f'{{"step":"{name}","attempt":{attempt},"result":'.encode())
     if len(value) < len(payload) and value[-1:] == b"}":
         return value[:-1]
-    return _split_end(raw, name, attempt, "result")[1]
+    return _split_end(raw, name, attempt, "result").last
 
 
 def failure_of(raw: bytes, record: StepRecord) -> Failure:
@@ -156,23 +173,46 @@ def failure_of(raw: bytes, record: StepRecord) -> Failure:
     """
     if record.status is not StepStatus.FAILED:
         raise Malformed(f"attempt {record.attempt} of step {record.name!r} has not failed")
-    error = orjson.loads(_split_end(raw, record.name, record.attempt, "error")[1])
+    error = orjson.loads(_split_end(raw, record.name, record.attempt, "error").last)
     return Failure(error["type"], error["message"])
 
 
-def _split_end(raw: bytes, name: str, attempt: int, field: str) -> tuple[bytes, bytes]:
-    """Return the refused change, or nothing, and the last value of the mutation that ended an attempt."""
+def preview_of(raw: bytes, record: StepRecord) -> str:
+    """Return the preview of the arguments in the mutation that ended an attempt; empty if it has none."""
+    if _member(_PREVIEW) not in raw:
+        return ""
+    preview = _split_end(raw, record.name, record.attempt, "result" if record.status.is_completed else "error").preview
+    return str(orjson.loads(preview)) if preview else ""
+
+
+class _End(NamedTuple):
+    """The values in the mutation that ended an attempt, as JSON text. Those that it doesn't have are empty."""
+
+    preview: bytes
+    refused_change: bytes
+    last: bytes
+
+
+def _split_end(raw: bytes, name: str, attempt: int, field: str) -> _End:
     try:
         payload = _parse_mutation(raw).payload
     except DecodeError as error:
         raise Malformed(f"a mutation: {error}") from error
-    refused, value = b"", payload.removeprefix(_head(name, attempt, field))
-    if len(value) == len(payload) and payload.startswith(head := _head(name, attempt, _REFUSED_CHANGE)):
-        refused = _first_value(payload[len(head) :])
-        value = payload.removeprefix(head + refused + b"," + _member(field))
-    if len(value) == len(payload) or value[-1:] != b"}":
+    head = _head(name, attempt)
+    preview, rest = _take_member(payload.removeprefix(head), _PREVIEW)
+    refused, rest = _take_member(rest, _REFUSED_CHANGE)
+    if not (payload.startswith(head) and rest.startswith(_member(field)) and rest.endswith(b"}")):
         raise Malformed(f"the mutation does not end attempt {attempt} of step {name!r}")
-    return refused, value[:-1]
+    return _End(preview, refused, rest[len(_member(field)) : -1])
+
+
+def _take_member(text: bytes, field: str) -> tuple[bytes, bytes]:
+    """Return the value of a member if the text begins with it, or nothing, and the text from the next member on."""
+    if not text.startswith(_member(field)):
+        return b"", text
+    text = text.removeprefix(_member(field))
+    value = _first_value(text)
+    return value, text.removeprefix(value + b",")
 
 
 def _first_value(text: bytes) -> bytes:
@@ -181,13 +221,17 @@ def _first_value(text: bytes) -> bytes:
     try:
         _, end = json.JSONDecoder().raw_decode(decoded)
     except ValueError as error:
-        raise Malformed(f"a refused change: {error}") from error
+        raise Malformed(f"the end of a step: {error}") from error
     return decoded[:end].encode()
 
 
-def _head(name: str, attempt: int, field: str) -> bytes:
-    """Return the start of a payload, up to the value of its third field. Names need no JSON escapes."""
-    return f'{{"step":"{name}","attempt":{attempt},"{field}":'.encode()
+def _head(name: str, attempt: int, preview: str = "") -> bytes:
+    """Return the first members of a payload. Names need no JSON escapes."""
+    head = f'{{"step":"{name}","attempt":{attempt},'.encode()
+    if not preview:
+        return head
+    check_bytes(_PREVIEW, preview.encode(), PREVIEW_BYTES)
+    return head + _member(_PREVIEW) + orjson.dumps(preview) + b","
 
 
 def _member(field: str) -> bytes:

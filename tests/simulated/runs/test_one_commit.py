@@ -119,7 +119,7 @@ async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(_clus
     await asyncio.sleep(3)
     assert [step.status for step in await calls_of(agent)] == [*[StepStatus.COMPLETED] * 2, StepStatus.BEGUN]
     await running
-    durations = [(step.ended - step.begun).total_seconds() for step in await calls_of(agent)]
+    durations = [step.duration_s for step in await calls_of(agent)]
     assert durations == pytest.approx([0.05, 0.08, 5], abs=0.015)
 
 
@@ -149,7 +149,7 @@ async def test_failed_and_cancelled_attempts_are_counted(_cluster, client):
         await outer()
 
     await client.agent("a").run(work)
-    steps = [step for step in await calls_of(client.agent("a"))]
+    steps = await calls_of(client.agent("a"))
     assert [(step.attempt, step.status) for step in steps] == [(2, StepStatus.COMPLETED)] * 3
 
 
@@ -275,3 +275,68 @@ async def test_only_a_first_attempt_under_a_lease_begins_with_its_end(_cluster, 
     request = step_pb2.EndStepRequest(agent=client.agent("a")._ref, name="s", result=b"1", begins=True, **fields)
     with pytest.raises(Invalid, match="only for attempt 1"):
         await client._calls.write(lambda node: node.steps.EndStep, request, key="", timeout_s=None)
+
+
+@tallystick.step(name="one-commit-pay", once_per="invoice")
+async def pay(invoice, amount, effect_key):
+    happened.append((invoice, amount))
+    if happened == [(1, 10), (2, 10)]:
+        raise asyncio.CancelledError
+
+
+@pytest.mark.parametrize("between", ["nothing", "own append", "unseen append"])
+@simulated()
+async def test_the_arguments_of_a_keyed_step_go_with_its_begin(_cluster, client, between):
+    async def work(agent):
+        amount = 20 if happened else 10
+        await pay(1, amount)
+        if between != "nothing" and amount == 10:
+            writer = agent if between == "own append" else agent._editor(await agent.describe_lease())
+            await writer.append(ops.set("/n", 1))
+        await pay(2, amount)
+
+    sent = requests_of(client)
+    with suppress(asyncio.CancelledError):
+        await client.agent("a").run(work)
+    assert (sent.count("BeginStep"), sent.count("Append")) == {
+        "nothing": (2, 0),
+        "own append": (2, 2),
+        "unseen append": (3, 2),
+    }[between]
+    await client.agent("a").run(work)
+    assert happened == [(1, 10), (2, 10), (2, 10)]
+    log = [each async for each in client.agent("a").log()]
+    begins = [each for each in log if each.kind == "step.begun" and each.cause.startswith("arguments:")]
+    assert len(begins) == sum(each.kind == "tallystick.call" for each in log) == 3
+    for begin in begins:
+        call = log[int(begin.cause.removeprefix("arguments:")) - 1]
+        assert (call.kind, call.payload["step"]) == ("tallystick.call", begin.payload["step"])
+
+
+@tallystick.step(attempts=1)
+async def refuse(text, number):
+    raise ValueError
+
+
+@pytest.mark.parametrize("has_previews", [True, False])
+@simulated()
+async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(_cluster, client, has_previews):
+    async def work(_agent):
+        await note('a "result": é')
+        await keyed(1)
+        await with_state(2)
+        with suppress(ValueError):
+            await refuse("x" * 85 + "AKIA" + "Z" * 16 + " and more" * 100, 3)
+        if "stopped" not in happened:
+            happened.append("stopped")
+            raise asyncio.CancelledError
+        return await note('a "result": é'), len(happened)
+
+    client._previews = has_previews
+    with suppress(asyncio.CancelledError):
+        await client.agent("a").run(work)
+    steps = sorted([step async for step in client.agent("a").steps.list(results=True)], key=lambda step: step.begun_seq)
+    previews = ['what="a \\"result\\": é"', "number=1", "number=2", f'text="{"x" * 85}{{{{redact…, number=3', ""]
+    assert [step.preview for step in steps] == (previews if has_previews else [""] * 5)
+    assert (steps[0].result, steps[3].error.type) == ('a "result": é', "ValueError")
+    assert await client.agent("a").run(work) == ('a "result": é', 5)

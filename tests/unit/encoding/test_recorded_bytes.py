@@ -99,7 +99,7 @@ SAMPLES = [
     RenewLease(7, LOG, 2),
     ReleaseLease(7, LOG, 2, "me", True),
     ExpireLease(7, LOG, 2, 3),
-    BeginStep(7, LOG, "s", 1, step_begun_mutation("s", 2, b"input", "why", READ), KEY, 3, "me", True),
+    BeginStep(7, LOG, "s", 1, step_begun_mutation("s", 2, b"input", "why", READ), KEY, 3, "me", True, 4, 5, COMPLETED),
     EndStep(7, LOG, "s", 2, True, COMPLETED, KEY, 3, "me", 4, 5, HASH, True),
     BeginTurn(7, LOG, 2, turn_begun_mutation(2, b"1", "why", READ), KEY, 3, "me"),
     EndTurn(7, LOG, 2, turn_ended_mutation(2, b"1", "why", READ), KEY, 3, "me"),

@@ -752,6 +752,7 @@ class BeginStep(_message.Message):
     HAS_NAMED_EFFECT_FIELD_NUMBER: _builtins.int
     EXPECTED_SEQ_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    CALL_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     actor: _builtins.str
     name: _builtins.str
@@ -764,6 +765,8 @@ class BeginStep(_message.Message):
     """as in Append"""
     elapsed_ms: _builtins.int
     """how long before this command the attempt began"""
+    call: _builtins.bytes
+    """a mutation without operations, appended before `mutation`"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -781,13 +784,19 @@ class BeginStep(_message.Message):
         has_named_effect: _builtins.bool = ...,
         expected_seq: _builtins.int | None = ...,
         elapsed_ms: _builtins.int = ...,
+        call: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_call", b"_call", "_expected_seq", b"_expected_seq", "call", b"call", "expected_seq", b"expected_seq", "idempotency", b"idempotency", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq", "actor", b"actor", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "expected_seq", b"expected_seq", "has_named_effect", b"has_named_effect", "idempotency", b"idempotency", "mutation", b"mutation", "name", b"name", "retry_of", b"retry_of", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_call", b"_call", "_expected_seq", b"_expected_seq", "actor", b"actor", "call", b"call", "elapsed_ms", b"elapsed_ms", "epoch", b"epoch", "expected_seq", b"expected_seq", "has_named_effect", b"has_named_effect", "idempotency", b"idempotency", "mutation", b"mutation", "name", b"name", "retry_of", b"retry_of", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__call: _TypeAlias = _typing.Literal["call"]  # noqa: Y015
+    _WhichOneofArgType__call: _TypeAlias = _typing.Literal["_call", b"_call"]  # noqa: Y015
     _WhichOneofReturnType__expected_seq: _TypeAlias = _typing.Literal["expected_seq"]  # noqa: Y015
     _WhichOneofArgType__expected_seq: _TypeAlias = _typing.Literal["_expected_seq", b"_expected_seq"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__call) -> _WhichOneofReturnType__call | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_seq) -> _WhichOneofReturnType__expected_seq | None: ...
 
 Global___BeginStep: _TypeAlias = BeginStep  # noqa: Y015

@@ -258,6 +258,11 @@ class StepQueries:
             reads = streams[0] if len(streams) == 1 else heapq.merge(*streams)
             return take_page(reads, limit, limits.PAGE_BYTES, _result_bytes)
 
+    def last_seq(self, target: Target) -> int:
+        """Return the sequence number at which a log ends; 0 if it does not exist."""
+        log = self._tables.log(target)
+        return 0 if log is None else log.seq
+
     def last_turn_end(self, log: LogRecord) -> int:
         """Return the sequence number at which the last completed turn ended, or 0."""
         return self._steps.last_turn_end(log)
