@@ -28,7 +28,6 @@ from tallystick._model.json import JSON, MAX_DEPTH, PayloadRef, decode, dumps, e
 from tallystick._model.secret import Secret
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
-from tallystick.history.diff import same
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -184,6 +183,8 @@ def _validate(adapter: TypeAdapter[object], value: JSON) -> object:
     try:
         return adapter.validate_json(text)
     except ValueError:
+        from tallystick.history.diff import same  # Its package loads most of the client.
+
         # Behind a validator with mode="before", a strict model refuses even the JSON that it has written.
         with suppress(ValueError, Invalid):
             lax = adapter.validate_python(value, strict=False)

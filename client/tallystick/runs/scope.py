@@ -15,6 +15,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.runs.current import CURRENT as CURRENT
 from tallystick.runs.equal_calls import Counts
 from tallystick.runs.failures import Failures
 from tallystick.runs.frames import calling_frame, site_of
@@ -137,9 +138,6 @@ def _entered(scope: Scope | None) -> Iterator[None]:
         _LAST_DONE.reset(outer_done)
         CURRENT.reset(outer)
 
-
-CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
-"""The scope of the running code; None outside a run."""
 
 _LAST_DONE: Final[ContextVar[tuple[Scope, tuple[_DoneAnswer, ...]] | None]] = ContextVar(
     "tallystick_done", default=None

@@ -18,13 +18,13 @@ from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import canonical, diff, same
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, cost_bytes, operations
 from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.step_function import STATE as STATE
 from tallystick.schemas.pydantic_models import Model
 from tallystick.schemas.unknown_fields import keep_unknown_fields, keep_unread_fields
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard
 
-STATE: Final = "state"
 
 STEP_OPERATIONS: Final = 10_000
 """Maximum number of operations in the change of a step. Every node that knows such changes accepts that many."""

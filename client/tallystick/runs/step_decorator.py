@@ -1,18 +1,23 @@
-"""The decorator `tallystick.step`."""
+"""The decorator `tallystick.step`.
+
+Programs decorate before they connect, and the node of a folder starts only then. So this module and `step_function`
+import what a call needs when it is made.
+"""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tallystick.errors import Invalid
-from tallystick.runs.frames import shortened
+from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
-from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, step_function
-from tallystick.runs.threads import check_outside_run
+
+if TYPE_CHECKING:
+    from tallystick.runs.scope import Scope
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -169,6 +174,8 @@ def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
         try:
             return scope.run.call_from_thread(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
+            from tallystick.runs.frames import shortened
+
             raise shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> bool:
@@ -187,6 +194,8 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
         try:
             return await scope.run.call_async(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
+            from tallystick.runs.frames import shortened
+
             raise shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> Done:
@@ -205,6 +214,8 @@ def _outside_run(decorated: StepFunction, kwargs: dict[str, object]) -> Iterator
             "For a pool of threads, use agent.executor()"
         )
     if decorated.once_per or decorated.takes_state:
+        from tallystick.runs.threads import check_outside_run
+
         check_outside_run(decorated.label)
     try:
         yield

@@ -6,27 +6,27 @@ The parameters `effect_key` and `state` are filled by the run. They are no part 
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from types import FunctionType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
-from tallystick.leases.watchdog import renewed_for
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import check_label, function_name, once_name
 from tallystick.runs.json_conversion import Types, argument_json
 from tallystick.runs.retry import RetryPolicy
-from tallystick.runs.scope import Scope
-from tallystick.runs.state import STATE
+
+if TYPE_CHECKING:
+    from tallystick.runs.scope import Scope
 
 EFFECT_KEY: Final = "effect_key"
+STATE: Final = "state"
 _FILLED: Final = frozenset({EFFECT_KEY, STATE})
 _USUAL_RETRY: Final = RetryPolicy()
 _OWNERS: Final = frozenset({"self", "cls"})
@@ -171,6 +171,10 @@ class StepCall:
         Raises:
             TimeoutError: it has taken longer than its `timeout_s`.
         """
+        import asyncio  # `step_decorator` says why these are imported here.
+
+        from tallystick.leases.watchdog import renewed_for
+
         bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as limit:

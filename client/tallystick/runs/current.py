@@ -1,0 +1,12 @@
+"""The scope of the running code. It is apart from `scope`, so that decorating a step does not load the whole client."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from tallystick.runs.scope import Scope
+
+CURRENT: Final[ContextVar[Scope | None]] = ContextVar("tallystick_run", default=None)
+"""The scope of the running code; None outside a run."""
