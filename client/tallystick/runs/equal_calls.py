@@ -11,7 +11,8 @@ import asyncio
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass, fields
+from operator import attrgetter
 from typing import Final
 
 from tallystick.runs.log import RunLog
@@ -38,13 +39,13 @@ class Origin:
     @property
     def cause(self) -> str:
         """The origin as the cause of an entry of the log."""
-        return " ".join(f"{name}={value}" for name, value in asdict(self).items() if value)
+        return " ".join(f"{name}={value}" for name, value in zip(_FIELDS, _values_of(self), strict=True) if value)
 
     @classmethod
     def of(cls, cause: str) -> Origin:
         """Return the origin in a cause. Those that 0.2.0 wrote have none."""
         found = dict(word.partition("=")[::2] for word in cause.split())
-        return cls(*(found.get(each.name, "") for each in fields(cls)))
+        return cls(*(found.get(name, "") for name in _FIELDS))
 
     def is_within_other(self, within: str) -> bool:
         """Return whether this call was made in the block of another item of an outer `done()`."""
@@ -58,6 +59,9 @@ class Origin:
         (function, code, line), (own_function, own_code, own_line) = site.split("."), self.site.split(".")
         return function != own_function or (code == own_code and line != own_line)
 
+
+_FIELDS: Final = tuple(each.name for each in fields(Origin))
+_values_of: Final = attrgetter(*_FIELDS)
 
 _COMPACTED: Final = Origin(made_for="unknown")
 """Retention has removed the cause. To make a call again is better than to take what was made for another item."""

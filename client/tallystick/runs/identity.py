@@ -72,7 +72,7 @@ def module_name(function: Callable[..., object]) -> str:
         return module
     main = sys.modules.get(module) or sys.modules["__main__"]
     spec = getattr(main, "__spec__", None)
-    module = spec.name if spec is not None else PurePath(getattr(main, "__file__", None) or "__main__").stem
+    module = spec.name if spec is not None else _stem(getattr(main, "__file__", None) or "__main__")
     return module.removesuffix(".__main__")
 
 
@@ -97,6 +97,11 @@ def _twins(module: str, name: str, _loaded_modules: int) -> frozenset[str]:
     return frozenset(
         each for each, found in members.items() if outermost in found and found.get("__file__") != own_path
     )
+
+
+@functools.lru_cache(maxsize=8)
+def _stem(path: str) -> str:
+    return PurePath(path).stem
 
 
 def _module_of(function: Callable[..., object]) -> str:

@@ -68,6 +68,14 @@ def argument_json(value: object) -> JSON:
     return _with_text(to_json(value))
 
 
+def is_argument(value: object, converted: JSON) -> bool:
+    """Return whether `argument_json(value)` equals `converted`. A value that is JSON itself needs no conversion."""
+    with suppress(TypeError):
+        if orjson.dumps(value) == orjson.dumps(converted):
+            return True
+    return argument_json(value) == converted
+
+
 def _with_text(value: JSON) -> JSON:
     if isinstance(value, dict):
         return {key: _with_text(item) for key, item in value.items()}

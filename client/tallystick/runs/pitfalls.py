@@ -92,6 +92,8 @@ def child_not_kept(label: str) -> None:
 
 def plain_fields(owner: Any) -> dict[str, str]:
     """Return digests of those fields of an object that are JSON. Clients, locks and the like are left out."""
+    if owner is None:
+        return {}
     names = [
         *getattr(owner, "__dict__", ()),
         *(name for kind in type(owner).__mro__ for name in vars(kind).get("__slots__", ())),

@@ -19,7 +19,7 @@ from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import check_label, function_name, once_name
-from tallystick.runs.json_conversion import Types, argument_json
+from tallystick.runs.json_conversion import Types, argument_json, is_argument
 from tallystick.runs.retry import RetryPolicy
 
 if TYPE_CHECKING:
@@ -201,7 +201,7 @@ class StepCall:
         changed = [f"self.{name}" for name in pitfalls.differing(before, pitfalls.plain_fields(self.owner))]
         for name, given in self.given.items():
             with suppress(Invalid, RuntimeError):  # It is no JSON any more, or another thread is changing it.
-                if isinstance(given, dict | list) and argument_json(self.arguments.get(name, given)) != given:
+                if isinstance(given, dict | list) and not is_argument(self.arguments.get(name, given), given):
                     changed.append(f"its argument {name}")
         if changed:
             pitfalls.step_changed(self.step.label, changed)

@@ -66,7 +66,7 @@ async def naps(_agent, *seconds):
 
 @pytest.mark.parametrize("count", [0, 3])
 @simulated()
-async def test_a_run_takes_two_commits_and_one_for_each_step(_cluster, client, count, monkeypatch):
+async def test_a_run_takes_two_commits_and_one_for_each_step(cluster, client, count, monkeypatch):
     agent, proposals, propose = client.agent("a"), [], ReplicatedLog.propose
     await client.agent("other").run(notes, 0)
     monkeypatch.setattr(ReplicatedLog, "propose", lambda *args: proposals.append(1) or propose(*args))
@@ -82,7 +82,7 @@ async def test_a_run_takes_two_commits_and_one_for_each_step(_cluster, client, c
 
 @pytest.mark.parametrize("most", [200, 2])
 @simulated()
-async def test_the_kept_results_come_with_the_lease_unless_they_are_too_many(_cluster, client, most, monkeypatch):
+async def test_the_kept_results_come_with_the_lease_unless_they_are_too_many(cluster, client, most, monkeypatch):
     monkeypatch.setattr(stored_steps, "RUN_START_STEPS", most)
     with suppress(asyncio.CancelledError):
         await client.agent("a").run(notes, 3, stop=True)
@@ -93,7 +93,7 @@ async def test_the_kept_results_come_with_the_lease_unless_they_are_too_many(_cl
 
 
 @simulated()
-async def test_nothing_is_deferred_before_all_nodes_support_it(_cluster, client, monkeypatch):
+async def test_nothing_is_deferred_before_all_nodes_support_it(cluster, client, monkeypatch):
     monkeypatch.setattr(Replica, "version", 6)
     await client.agent("other").run(notes, 0)
     sent = requests_of(client)
@@ -102,7 +102,7 @@ async def test_nothing_is_deferred_before_all_nodes_support_it(_cluster, client,
 
 
 @simulated()
-async def test_a_run_leaves_the_lease_of_its_caller_held(_cluster, client):
+async def test_a_run_leaves_the_lease_of_its_caller_held(cluster, client):
     agent = client.agent("a")
     async with agent.lease() as lease:
         sent = requests_of(client)
@@ -113,7 +113,7 @@ async def test_a_run_leaves_the_lease_of_its_caller_held(_cluster, client):
 
 
 @simulated()
-async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(_cluster, client):
+async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(cluster, client):
     agent = client.agent("a")
     running = asyncio.create_task(agent.run(naps, 0.05, 0.08, 5))
     await asyncio.sleep(3)
@@ -125,13 +125,13 @@ async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(_clus
 
 @pytest.mark.parametrize("seconds", [0.099, 0.1, 0.1001, 0.101, 0.105])
 @simulated(nodes=3)
-async def test_a_step_that_ends_while_its_begin_is_on_its_way_begins_once(_cluster, client, seconds):
+async def test_a_step_that_ends_while_its_begin_is_on_its_way_begins_once(cluster, client, seconds):
     await client.agent("a").run(naps, seconds)
     assert await kinds(client.agent("a")) == ["step.begun", "step.completed"] * 2
 
 
 @simulated()
-async def test_failed_and_cancelled_attempts_are_counted(_cluster, client):
+async def test_failed_and_cancelled_attempts_are_counted(cluster, client):
     @tallystick.step(backoff=0.01)
     async def third_time():
         happened.append("attempt")
@@ -154,7 +154,7 @@ async def test_failed_and_cancelled_attempts_are_counted(_cluster, client):
 
 
 @simulated()
-async def test_a_step_begins_before_its_inner_calls(_cluster, client):
+async def test_a_step_begins_before_its_inner_calls(cluster, client):
     @tallystick.step
     async def outer():
         await naps(None, 0, 0.01)
@@ -212,7 +212,7 @@ async def test_no_step_runs_under_a_lease_that_has_run_out(cluster, client, monk
 
 
 @simulated()
-async def test_a_result_that_a_delayed_write_has_stored_wins(_cluster, client):
+async def test_a_result_that_a_delayed_write_has_stored_wins(cluster, client):
     @tallystick.step
     async def overtaken():
         (name,) = tallystick.runs.scope.CURRENT.get().run._log._deferred.unstored
@@ -228,14 +228,14 @@ async def test_a_result_that_a_delayed_write_has_stored_wins(_cluster, client):
 
 
 @simulated()
-async def test_a_step_whose_answer_was_lost_is_not_repeated(_cluster, client):
+async def test_a_step_whose_answer_was_lost_is_not_repeated(cluster, client):
     await lost_answer(client, "EndStep", client.agent("a").run(notes, 1))
     await client.agent("a").run(notes, 1)
     assert happened == [0]
 
 
 @simulated()
-async def test_the_end_of_a_run_can_be_sent_again_after_it_has_released_the_lease(_cluster, client, caplog):
+async def test_the_end_of_a_run_can_be_sent_again_after_it_has_released_the_lease(cluster, client, caplog):
     once = client._calls.once
 
     async def twice(endpoint, method, request, **options):
@@ -254,7 +254,7 @@ async def test_the_end_of_a_run_can_be_sent_again_after_it_has_released_the_leas
 
 
 @simulated()
-async def test_the_end_of_a_run_withdraws_a_question_that_only_an_earlier_execution_has_asked(_cluster, client):
+async def test_the_end_of_a_run_withdraws_a_question_that_only_an_earlier_execution_has_asked(cluster, client):
     async def work(agent):
         if not happened:
             happened.append("asking")
@@ -271,7 +271,7 @@ async def test_the_end_of_a_run_withdraws_a_question_that_only_an_earlier_execut
 
 @pytest.mark.parametrize("fields", [{"attempt": 1}, {"attempt": 2, "epoch": 1}])
 @simulated()
-async def test_only_a_first_attempt_under_a_lease_begins_with_its_end(_cluster, client, fields):
+async def test_only_a_first_attempt_under_a_lease_begins_with_its_end(cluster, client, fields):
     request = step_pb2.EndStepRequest(agent=client.agent("a")._ref, name="s", result=b"1", begins=True, **fields)
     with pytest.raises(Invalid, match="only for attempt 1"):
         await client._calls.write(lambda node: node.steps.EndStep, request, key="", timeout_s=None)
@@ -286,7 +286,7 @@ async def pay(invoice, amount, effect_key):
 
 @pytest.mark.parametrize("between", ["nothing", "own append", "unseen append"])
 @simulated()
-async def test_the_arguments_of_a_keyed_step_go_with_its_begin(_cluster, client, between):
+async def test_the_arguments_of_a_keyed_step_go_with_its_begin(cluster, client, between):
     async def work(agent):
         amount = 20 if happened else 10
         await pay(1, amount)
@@ -320,7 +320,7 @@ async def refuse(text, number):
 
 @pytest.mark.parametrize("has_previews", [True, False])
 @simulated()
-async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(_cluster, client, has_previews):
+async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(cluster, client, has_previews):
     async def work(_agent):
         await note('a "result": é')
         await keyed(1)
@@ -340,3 +340,18 @@ async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(_cl
     assert [step.preview for step in steps] == (previews if has_previews else [""] * 5)
     assert (steps[0].result, steps[3].error.type) == ('a "result": é', "ValueError")
     assert await client.agent("a").run(work) == ('a "result": é', 5)
+
+
+@simulated()
+async def test_a_call_that_is_made_for_an_item_stores_that_before_it_runs(cluster, client):
+    """An equal call of a later execution must pass over its count, even if it has no result."""
+
+    @tallystick.step
+    async def look():
+        return [each.cause async for each in client.agent("a").log()]
+
+    async def work(_agent):
+        return None if await unkeyed.done(1) else await look()
+
+    (cause,) = await client.agent("a").run(work)
+    assert "made_for=" in cause
