@@ -94,6 +94,7 @@ class Client:
         store_old_key: str | bytes | None = None,
         secrets: Iterable[SecretSource | SubjectKeys] = (),
         redact: bool = False,
+        previews: bool = False,
         early: EarlyStart | None = None,
     ) -> None:
         check_text(namespace=namespace, actor=actor)
@@ -108,6 +109,7 @@ class Client:
             pool, timeout_s=timeout_s, runtime=runtime, versions=versions, observing=observing, token=bearer
         )
         self._calls.store_keys, self._calls.guard = keys, _guard_of(entries, self._calls, redact=redact)
+        self._previews = previews
         self._secrets = Secrets(self._calls, entries)
         self._calls.renewals, self._calls.client = Renewals(self._calls), self
         if folder is not None:
