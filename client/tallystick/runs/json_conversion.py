@@ -28,7 +28,6 @@ from tallystick._model.json import JSON, MAX_DEPTH, PayloadRef, decode, dumps, e
 from tallystick._model.secret import Secret
 from tallystick._util.signatures import annotation, field_annotations
 from tallystick.errors import Invalid, Reason
-from tallystick.history.diff import same
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -67,6 +66,14 @@ def to_json(value: object) -> JSON:
 def argument_json(value: object) -> JSON:
     """Do the same as `to_json`, but with text for bytes in UTF-8: both name the same call."""
     return _with_text(to_json(value))
+
+
+def is_argument(value: object, converted: JSON) -> bool:
+    """Return whether `argument_json(value)` equals `converted`. A value that is JSON itself needs no conversion."""
+    with suppress(TypeError):
+        if orjson.dumps(value) == orjson.dumps(converted):
+            return True
+    return argument_json(value) == converted
 
 
 def _with_text(value: JSON) -> JSON:
@@ -184,6 +191,8 @@ def _validate(adapter: TypeAdapter[object], value: JSON) -> object:
     try:
         return adapter.validate_json(text)
     except ValueError:
+        from tallystick.history.diff import same  # Its package loads most of the client.
+
         # Behind a validator with mode="before", a strict model refuses even the JSON that it has written.
         with suppress(ValueError, Invalid):
             lax = adapter.validate_python(value, strict=False)

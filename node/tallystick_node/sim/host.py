@@ -55,6 +55,9 @@ class SimMachine:
         wrongly_damaged: error of a database that was found damaged without an injected fault; else empty.
     """
 
+    syncs_on_loop = False
+    """Whether syncs run on the event loop where they may. They take no time then, so no fault can hit one."""
+
     def __init__(self, name: str, loop: SimLoop, network: Network, rng: random.Random) -> None:
         self.name = name
         self.loop = loop
@@ -149,9 +152,14 @@ class SimSyncer:
     ) -> None:
         """Do nothing."""
 
-    def run(self, job: Callable[[], None]) -> asyncio.Future[None]:
+    def run(self, job: Callable[[], None], *, may_block: bool = False) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._machine.sync(job, future)
+        machine = self._machine
+        is_fast = machine.sync_s == QUICK_SYNC_S and not machine.is_stuck
+        if may_block and is_fast and machine.syncs_on_loop:
+            _run(job, future)
+        else:
+            machine.sync(job, future)
         return future
 
 

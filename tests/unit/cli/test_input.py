@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
+from tallystick_node.runtime.logs import TextFormatter
 
 from tallystick._model.json import clock
 from tallystick._util.printable import one_line
@@ -20,7 +21,6 @@ from tallystick_node.cli import json_input
 from tallystick_node.cli.agent.edit import _from_file
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.cli.json_input import read_json, read_value
-from tallystick_node.cli.logs import TextFormatter
 from tallystick_node.cli.output import relative, time_cell
 from tallystick_node.cli.python_objects import load_upcasters
 from tallystick_node.cli.schema import _schema
