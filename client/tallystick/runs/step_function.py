@@ -118,6 +118,11 @@ class StepFunction:
             return argument_json(value)
         except Invalid as error:
             text = f"{self.label}: the argument {name!r}: {error.message}. Connections belong into globals or closures"
+            if _is_agent(value):
+                text = (
+                    f"{self.label}: the argument {name!r} is an agent, but a step's arguments must be JSON. Define the "
+                    "step inside the function that has the agent, or give it the parameter `state` or the agent's name"
+                )
             raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
 
 
@@ -209,6 +214,13 @@ class StepCall:
             if inspect.iscoroutine(result):
                 result.close()
             raise TypeError(f"{self.step.label}: its result cannot be stored: {error.message}") from None
+
+
+def _is_agent(value: object) -> bool:
+    """The classes are known by name, since their modules import this one."""
+    return any(
+        kind.__name__.endswith("Agent") and kind.__module__.startswith("tallystick.") for kind in type(value).__mro__
+    )
 
 
 def is_async(function: Callable[..., object]) -> bool:

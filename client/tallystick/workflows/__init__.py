@@ -1,5 +1,12 @@
 """Workflows: runs that the store knows, so that workers restart, wake and cancel them.
 
 `decorator.py` names a function, `store.py` starts runs and sends messages, and `handle.py` follows one run. `worker.py`
-claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs` and the agent of `workflow_agent.py`.
+claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, the agent of `workflow_agent.py`, and:
+
+    code.py            runs the function; `tasks.py` sees what its tasks do, and `handlers.py` what it would catch
+    gate.py            lets each call pass, or holds it back
+    waits.py           sleeps, and waits for messages, answers and other runs
+    suspension.py      gives up the worker when the code only waits
+    cancellation.py    delivers a cancel at the same place in every execution
+    output.py          stores what `emit.py` gets
 """

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar, cast, overload
 
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, check_text
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
 from tallystick.runs.json_conversion import Types, to_json
@@ -142,6 +142,7 @@ def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapp
     elif not isinstance(named, str):
         raise Invalid("this needs a workflow or its name: decorate the function with @tallystick.workflow")
     name = named if isinstance(named, str) else named.name
+    check_text(workflow=name)
     try:
         return name, to_json({"args": args, "kwargs": dict(sorted(kwargs.items()))})
     except Invalid as error:

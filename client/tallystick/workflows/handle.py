@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from typing import Any, Generic, TypeVar, cast
 
@@ -18,8 +19,9 @@ from tallystick.runs.retry import mark_final
 from tallystick.runs.run import recorded
 from tallystick.runs.stored_errors import rebuilt_error
 from tallystick.v1 import common_pb2, workflow_pb2
-from tallystick.workflows.execution import Execution, Wait, current_execution
+from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
+from tallystick.workflows.suspension import Wait
 from tallystick.workflows.values import (
     STATUSES,
     UNSERVED_S,
@@ -86,7 +88,8 @@ class RunHandle(Generic[ResultT]):
         identity: JSON = [self._store.namespace, self._agent, self._id]
         if execution is not None and execution.store.is_same(self._store):
             own = RunHandle[JSON](execution.store, self._agent, self._id)  # This client may be on another event loop.
-            value = await execution.wait("run.result", identity, timeout_s, lambda wait: own._awaited(execution, wait))
+            look = functools.partial(own._awaited, execution)
+            value = await execution.waits.recorded("run.result", identity, timeout_s, look)
         else:
             value = await recorded("run.result", identity, lambda _: self._waited(timeout_s))
         return cast("ResultT", value if self._types is None else self._types.convert("return", value))
@@ -172,8 +175,10 @@ class RunHandle(Generic[ResultT]):
         request = workflow_pb2.FollowRunRequest(
             agent=self._store.ref(self._agent), id=self._id, wants_output=True, after_seq=int(text)
         )
-        async with aclosing(self._follow(request)) as responses:
-            async for response in responses:
+        async with AsyncExitStack() as stack:
+            if (execution := current_execution()) is not None and execution.loop is asyncio.get_running_loop():
+                stack.enter_context(execution.suspension.reading_output())
+            async for response in await stack.enter_async_context(aclosing(self._follow(request))):
                 run = response.run
                 if run.outputs > request.after_seq and not run.output_bytes:
                     raise Compacted(f"the output of run {self._id!r} has been removed", advice="Use the run's result.")
@@ -194,9 +199,13 @@ class RunHandle(Generic[ResultT]):
     async def _ended(self) -> workflow_pb2.RunInfo:
         request = workflow_pb2.FollowRunRequest(agent=self._store.ref(self._agent), id=self._id)
         async with aclosing(self._follow(request)) as responses:
-            while not (response := await anext(responses)).is_last:
+            while not ((response := await anext(responses)).is_last or await self._ends_wait(response.run)):
                 pass
         return response.run
+
+    async def _ends_wait(self, _run: workflow_pb2.RunInfo) -> bool:
+        """Return whether `result` is to stop waiting for a run that has not ended."""
+        return False
 
     async def _waited(self, timeout_s: float | None) -> JSON:
         looking = asyncio.create_task(self._warn_if_unserved())
@@ -226,7 +235,7 @@ class RunHandle(Generic[ResultT]):
         run = (await self._store.get(self._agent, self._id)).run
         if not STATUSES[run.status].has_ended:
             execution.check_other_agent(self._agent)
-            run = await execution.waiting(replace(wait, run=run.number), self._ended) or run
+            run = await execution.waits.waiting(replace(wait, run=run.number), self._ended) or run
         return await self._outcome(run)
 
     async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:
@@ -263,7 +272,8 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
     async def write(key: str) -> JSON:
         request.id = given_id or key[-20:] or store.calls.runtime.new_key()[-20:]
         # The run's cancel may be stored already. It then covers this child, unless the code is cleaning up after it.
-        request.inherits_cancel = execution is not None and request.HasField("parent") and not execution.has_cancelled
+        is_before_cancel = execution is not None and not execution.cancellation.is_delivered
+        request.inherits_cancel = is_before_cancel and request.HasField("parent")
         return (await store.start(request, arguments)).id
 
     identity: JSON = [store.namespace, request.agent.agent, request.workflow, given_id, arguments]

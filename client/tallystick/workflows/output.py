@@ -37,7 +37,8 @@ class Output:
         self._run = run
         self._on_lost = on_lost
         self._events: deque[workflow_pb2.OutputEvent] = deque()
-        self._size_bytes = run.output_bytes
+        self._inside_bytes = 0
+        self._outside_bytes = 0
         self._batches = 0
         self._stored = asyncio.Event()
         self._written = 0
@@ -52,13 +53,7 @@ class Output:
                 reason=Reason.TOO_LARGE,
                 metadata={"limit": str(EVENT_BYTES)},
             )
-        self._size_bytes += len(event.value) + EVENT_OVERHEAD_BYTES
-        if self._size_bytes > RUN_OUTPUT_BYTES and event.kind == workflow_pb2.OUTPUT_KIND_VALUE:
-            raise QuotaExceeded(
-                f"the output of run {self._run.id!r} has reached its limit of {RUN_OUTPUT_BYTES} bytes",
-                reason=Reason.RUN_QUOTA,
-                metadata={"limit": str(RUN_OUTPUT_BYTES)},
-            )
+        self._count(event)
         self._events.append(event)
         self._writer.notice(self)
 
@@ -95,6 +90,25 @@ class Output:
             self._on_lost()
         elif self._events:
             self._writer.hurry(self)
+
+    def _count(self, event: workflow_pb2.OutputEvent) -> None:
+        """Count an event, or refuse it.
+
+        Each execution repeats the events outside steps, and the node stores them once. So they count only as far as
+        they exceed what was stored before. That may let new ones pass, but never more than the node accepts.
+        """
+        size_bytes, stored_bytes = len(event.value) + EVENT_OVERHEAD_BYTES, self._run.output_bytes
+        inside_bytes = self._inside_bytes + (size_bytes if event.attempt else 0)
+        outside_bytes = self._outside_bytes + (0 if event.attempt else size_bytes)
+        may_be_stored = not event.attempt and outside_bytes <= stored_bytes
+        total_bytes = outside_bytes if may_be_stored else max(stored_bytes, outside_bytes) + inside_bytes
+        if total_bytes > RUN_OUTPUT_BYTES and event.kind == workflow_pb2.OUTPUT_KIND_VALUE:
+            raise QuotaExceeded(
+                f"the output of run {self._run.id!r} has reached its limit of {RUN_OUTPUT_BYTES} bytes",
+                reason=Reason.RUN_QUOTA,
+                metadata={"limit": str(RUN_OUTPUT_BYTES)},
+            )
+        self._inside_bytes, self._outside_bytes = inside_bytes, outside_bytes
 
 
 class OutputWriter:

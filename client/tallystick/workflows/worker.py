@@ -27,6 +27,7 @@ from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import RunStatus
+from tallystick.workflows.waits import poll_prefix, unanswered
 from tallystick.workflows.workflow_agent import WorkflowAgent
 
 CONCURRENCY: Final = 10
@@ -226,9 +227,7 @@ class Worker:
 
     def _begin(self, run: workflow_pb2.RunInfo, sent_s: float, writer: OutputWriter) -> None:
         calls, store, ref = self._calls, self._store, self._store.ref(run.agent)
-        agent = WorkflowAgent(
-            calls, namespace=store.namespace, name=run.agent, actor=store.actor, consistency=Consistency.LINEARIZABLE
-        )
+        agent = _agent(store, run.agent)
         fence = agent._fence  # noqa: SLF001 - no part of the public class
         lease = ClaimedLease(calls, ref, fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
         execution = Execution(run, self._workflows[run.workflow], agent, lease, writer, self._blocking, self._news.set)
@@ -286,6 +285,26 @@ class Worker:
                     await self._calls.write(lambda node: node.leases.ReleaseLease, request, key="", timeout_s=None)
 
 
+class _RunHere(RunHandle[JSON]):
+    """A run in `Agent.run`. If its code has only looked for an answer, the caller doesn't wait for that either."""
+
+    _polled = ""
+
+    async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
+        if run.status != workflow_pb2.RUN_STATUS_WAITING:
+            return False
+        steps = _agent(self._store, run.agent).steps
+        for question in run.questions:
+            if await steps.first_completed(poll_prefix(run, question)):
+                self._polled = question
+        return bool(self._polled)
+
+    async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:
+        if self._polled:
+            raise unanswered(self._polled)
+        return await super()._outcome(run)
+
+
 async def run_here(
     store: WorkflowStore,
     workflow: Workflow[Any],
@@ -307,9 +326,15 @@ async def run_here(
         started = await store.start(request, arguments)
         if started.behind:
             logger.warning("agent %s first has to end its run %s", agent, started.behind)
-        return await worker._result_of(RunHandle(store, agent, started.id))  # noqa: SLF001 - no public method
+        return await worker._result_of(_RunHere(store, agent, started.id))  # noqa: SLF001 - no public method
 
     return workflow.types.convert("return", await recorded("agent.run", [agent, workflow.name, arguments], run))
+
+
+def _agent(store: WorkflowStore, name: str) -> WorkflowAgent:
+    return WorkflowAgent(
+        store.calls, namespace=store.namespace, name=name, actor=store.actor, consistency=Consistency.LINEARIZABLE
+    )
 
 
 def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s: float, *, is_blocking: bool) -> None:

@@ -12,6 +12,7 @@ from tallystick._model.log import Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
+from tallystick.runs.agent_step import Effect
 from tallystick.runs.json_conversion import from_json, to_json
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
@@ -49,7 +50,7 @@ class WorkflowAgent(Agent):
         seq = cast("int", await execution.record(scope, "agent.read", identity, first_read))
         execution.has_read(seq)
         if snapshot is None:  # Only the seq is stored.
-            with execution.calling(scope), execution.reaching_store(), scope.order.looking():  # Later results wait.
+            with execution.suspension.calling(scope), scope.order.looking():  # Later results wait.
                 snapshot = await super().read(**{**options, **dict.fromkeys(points), "at_turn": False, "seq": seq})
             if not any(
                 options.get(name) is not None and options[name] not in ("", False)
@@ -64,13 +65,10 @@ class WorkflowAgent(Agent):
         self._seen_state = self._calls.redacted(self.name, encode(plain), is_model=plain is not state)
         return saved
 
-    async def step(self, name: str, *args: Any, **options: Any) -> JSON:
+    async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
         if (found := self._outside_steps()) is None:
-            return await super().step(name, *args, **options)
-        execution, scope = found
-        # The effect has its own scope, since a later execution skips the calls in it.
-        with execution.calling(scope), execution.reaching_store(), Scope(execution, name).entered():
-            return await super().step(name, *args, **options)
+            return await super().step(name, effect, *args, **options)
+        return await found[0].named_step(name, effect, lambda each: Agent.step(self, name, each, *args, **options))
 
     def _outside_steps(self) -> tuple[Execution, Scope] | None:
         """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""

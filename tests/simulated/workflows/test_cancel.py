@@ -9,6 +9,7 @@ import pytest
 
 import tallystick
 from tallystick import RunCancelled
+from tallystick.runs.pitfalls import warn_once
 from tallystick.workflows.execution import Execution
 from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
 
@@ -123,3 +124,157 @@ async def test_a_cancel_that_comes_while_an_outcome_is_stored_stays_at_that_call
         await asyncio.gather(*map(cancel_after, range(60)))
     assert sorted(name for name, _ in happened) == sorted(f"a{number}" for number in range(60))
     assert {number for _, number in happened} == {0, 1, 2, 3}
+
+
+async def clean_up(agent, what):
+    """The sleep makes the run execute again, and a step with another argument would then run too."""
+    await note(["cleaned up", what])
+    await agent.sleep(600)
+
+
+async def cancelled_after(client, seconds, workflow, *args):
+    warn_once.cache_clear()
+    async with client.worker(workflow):
+        run = await client.agent("a").start(workflow, *args)
+        await asyncio.sleep(seconds)
+        await run.cancel()
+        with suppress(RunCancelled):
+            return await run.result(timeout_s=1000)
+    return "cancelled"
+
+
+async def pausing(agent):
+    phase = "first"
+    try:
+        await asyncio.sleep(0.5)
+        await note("kept")
+        phase = "second"
+        await asyncio.sleep(0.5)
+        phase = "third"
+        await asyncio.sleep(4)
+        phase = "fourth"
+        await note("also kept")
+        phase = "last"
+        await asyncio.sleep(0.5)
+    except asyncio.CancelledError:
+        await clean_up(agent, phase)
+        raise
+
+
+@tallystick.workflow
+async def pausing_in(agent, where):
+    if where == "function":
+        await pausing(agent)
+    elif where == "gather":
+        await asyncio.gather(pausing(agent), agent.receive(), return_exceptions=True)
+    else:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(pausing(agent))
+            group.create_task(agent.receive())
+
+
+@pytest.mark.parametrize(
+    ("where", "seconds", "phase"),
+    [
+        ("function", 0.3, "first"),
+        ("function", 3, "third"),
+        ("function", 5.4, "last"),
+        ("gather", 0.8, "second"),
+        ("group", 3, "third"),
+    ],
+)
+@simulated()
+async def test_a_cancel_between_two_calls_comes_at_the_same_line_again(cluster, client, caplog, where, seconds, phase):
+    assert await cancelled_after(client, seconds, pausing_in, where) == "cancelled"
+    assert ([each for each in happened if "kept" not in each], caplog.messages) == ([["cleaned up", phase]], [])
+
+
+@tallystick.workflow
+async def counting(agent):
+    for number in range(10):
+        try:
+            await asyncio.sleep(1)
+        except asyncio.CancelledError:
+            await clean_up(agent, number)
+            return number
+    return None
+
+
+@simulated()
+async def test_a_cancel_in_a_loop_without_calls_comes_in_the_same_round_again(cluster, client):
+    assert (await cancelled_after(client, 4.5, counting), happened) == (4, [["cleaned up", 4]])
+
+
+@tallystick.step
+async def dictate():
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(100)
+    return "half a text"
+
+
+@tallystick.workflow
+async def stopping_a_step(agent, is_named):
+    text = await (agent.step("dictate", dictate.__wrapped__) if is_named else dictate())
+    await agent.sleep(600)
+    return await note(text)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@simulated()
+async def test_a_cancel_that_a_step_has_caught_does_not_come_again(cluster, client, caplog, is_named):
+    assert (await cancelled_after(client, 1, stopping_a_step, is_named), caplog.messages) == ("half a text", [])
+
+
+@tallystick.step
+async def pay():
+    await asyncio.sleep(5)
+    happened.append("paid")
+    return "receipt"
+
+
+@tallystick.workflow
+async def paying(agent, how):
+    payment = asyncio.ensure_future(agent.step("pay", pay.__wrapped__) if how == "named" else pay())
+    try:
+        await (asyncio.shield(payment) if how == "shielded" else payment)  # noqa: TID251 - as programs do
+    except asyncio.CancelledError:
+        await clean_up(agent, await payment if how == "shielded" else "unpaid")
+        raise
+
+
+@pytest.mark.parametrize(
+    ("how", "expected"), [("shielded", ["paid", ["cleaned up", "receipt"]]), ("named", [["cleaned up", "unpaid"]])]
+)
+@simulated()
+async def test_a_cancel_comes_again_during_a_shielded_or_a_named_step(cluster, client, caplog, how, expected):
+    assert (await cancelled_after(client, 1, paying, how), happened, caplog.messages) == ("cancelled", expected, [])
+
+
+@tallystick.workflow
+async def slow_to_begin(agent):
+    await asyncio.sleep(5)
+    try:
+        await agent.receive()
+    finally:
+        await note("cleaned up")
+
+
+@simulated()
+async def test_a_replay_that_takes_long_reaches_its_wait_before_the_cancel(cluster, client):
+    assert (await cancelled_after(client, 30, slow_to_begin), happened) == ("cancelled", ["cleaned up"])
+
+
+@tallystick.workflow
+async def erratic(agent):
+    try:
+        if not happened:
+            await asyncio.sleep(10)
+    except asyncio.CancelledError:
+        await clean_up(agent, "once")
+        raise
+
+
+@simulated()
+async def test_a_run_that_has_cleaned_up_and_misses_that_place_later_is_not_done(cluster, client, caplog):
+    assert await cancelled_after(client, 1, erratic) == "cancelled"
+    assert "did not come back to the place" in caplog.text

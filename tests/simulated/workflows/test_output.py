@@ -113,6 +113,21 @@ async def test_output_has_limits_that_the_code_sees(cluster, client, monkeypatch
         await agent.run(flood, 1, 10)
 
 
+@tallystick.workflow
+async def reporting(agent, rounds):
+    for _ in range(rounds):
+        await tallystick.emit("x" * 70)
+        await agent.sleep(10)
+
+
+@simulated()
+async def test_what_is_emitted_again_after_a_suspension_counts_once(cluster, client, monkeypatch):
+    monkeypatch.setattr(output, "RUN_OUTPUT_BYTES", 3 * (72 + output.EVENT_OVERHEAD_BYTES))
+    await client.agent("a").run(reporting, 3)
+    with pytest.raises(QuotaExceeded):
+        await client.agent("a").run(reporting, 4)
+
+
 async def test_outside_a_workflow_nothing_happens():
     await tallystick.emit("nobody reads this")
     tallystick.usage(tokens=1)

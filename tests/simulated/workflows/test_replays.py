@@ -95,17 +95,72 @@ async def deploying(agent, timeout_s=None):
         await note("sandbox removed")
 
 
+@pytest.mark.parametrize("timeout_s", [None, 0])
 @simulated()
-async def test_finally_does_not_clean_up_while_the_run_only_waits(cluster, client, caplog):
+async def test_finally_does_not_clean_up_while_the_run_only_waits(cluster, client, caplog, timeout_s):
     async with client.worker(deploying):
-        run = await client.agent("a").start(deploying)
+        run = await client.agent("a").start(deploying, timeout_s)
         await has_status(run, "waiting")
         await client.answer((await run.info()).questions[0], value=True)
         await run.result()
     assert (happened, pitfalls(caplog)) == (["sandbox started", "deployed", "sandbox removed"], [])
+
+
+@simulated()
+async def test_run_returns_to_its_caller_while_a_question_that_was_only_looked_at_is_open(cluster, client, caplog):
+    for _ in range(2):
+        began = cluster.now
+        with pytest.raises(TimeoutError, match="has no answer yet"):
+            await client.agent("a").run(deploying, 0)
+        assert cluster.now - began < 1
+    await client.answer((await anext(client.questions())).id, value=True)
+    await client.agent("a").run(deploying, 0)
+    assert (happened, pitfalls(caplog)) == (["sandbox started", "deployed", "sandbox removed"], [])
+
+
+@simulated()
+async def test_cleanup_after_a_real_timeout_of_a_question_is_warned_about(cluster, client, caplog):
     with pytest.raises(TimeoutError):
-        await client.agent("a").run(deploying, 0)
+        await client.agent("a").run(deploying, 5)
     assert "note ran in a `finally`" in caplog.text
+
+
+@tallystick.workflow
+async def looking_for_an_answer(agent):
+    try:
+        await deploying(agent, 0)
+    except TimeoutError:
+        return "later"
+
+
+@simulated()
+async def test_code_that_catches_the_timeout_of_a_look_gets_it(cluster, client):
+    assert await client.agent("a").run(looking_for_an_answer) == "later"
+
+
+@tallystick.workflow
+async def failing_by_name(agent):
+    try:
+        await agent.step("divide", lambda: 1 / 0)
+    except ZeroDivisionError:
+        await agent.sleep(60)
+        return "handled"
+
+
+@simulated()
+async def test_a_named_step_raises_its_own_error_again(cluster, client):
+    assert await client.agent("a").run(failing_by_name) == "handled"
+
+
+@tallystick.workflow
+async def passing_the_agent(agent):
+    await note(agent)
+
+
+@simulated()
+async def test_a_step_that_is_given_the_agent_says_what_to_do_instead(cluster, client):
+    with pytest.raises(tallystick.Invalid, match=r"'what' is an agent.*Define the step inside the function"):
+        await client.agent("a").run(passing_the_agent)
 
 
 @tallystick.workflow

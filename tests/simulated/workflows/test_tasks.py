@@ -63,14 +63,118 @@ async def test_a_time_limit_of_asyncio_keeps_the_worker_and_leaves_room_for_a_ch
 
 
 @tallystick.workflow
-async def gathering(agent):
-    happened.append(await asyncio.gather(agent.sleep(5), agent.sleep(60), return_exceptions=True))
+async def gathering(agent, where):
+    async def in_task(work):
+        return await asyncio.create_task(work)
+
+    async def gather():
+        try:
+            naps = [agent.sleep(5, key="short"), agent.sleep(60, key="long")]
+            naps = map(in_task, naps) if where == "deep" else naps
+            happened.append(await asyncio.gather(*naps, return_exceptions=True))
+        finally:
+            happened.append(await asyncio.gather(note("tidied"), return_exceptions=True))
+
+    await (gather() if where == "function" else in_task(gather()))
+
+
+@pytest.mark.parametrize("where", ["function", "task", "deep"])
+@simulated()
+async def test_gather_never_returns_the_suspension_as_a_value(cluster, client, caplog, where):
+    await client.agent("a").run(gathering, where)
+    assert (happened, caplog.messages) == ([[None, None], "tidied", ["tidied"]], [])
+
+
+class Connection:
+    """It gets its data after 10 s, and waits for it as asyncio's streams or as libraries do."""
+
+    def __init__(self):
+        self.stream, self.has_data = asyncio.StreamReader(), asyncio.Event()
+        asyncio.get_running_loop().call_later(10, self.stream.feed_data, b"data\n")
+        asyncio.get_running_loop().call_later(10, self.has_data.set)
+
+    async def read(self, how):
+        await (self.stream.readline() if how == "stream" else self.has_data.wait())
+
+
+@tallystick.workflow
+async def fetching(agent, how):
+    queue = asyncio.Queue()
+    asyncio.get_running_loop().call_later(10, queue.put_nowait, "from a library's callback")
+
+    async def fetch():
+        await (queue.get() if how == "queue" else Connection().read(how))
+        await agent.send("fetched")
+
+    return (await asyncio.gather(fetch(), agent.receive()))[1]
+
+
+@pytest.mark.parametrize("how", ["stream", "event", "queue"])
+@simulated()
+async def test_a_run_is_not_suspended_while_a_task_waits_for_the_network(cluster, client, caplog, how):
+    async with client.worker(fetching):
+        assert await (await client.agent("a").start(fetching, how)).result(timeout_s=11) == "fetched"
+    assert caplog.messages == []
+
+
+@tallystick.workflow
+async def cooperating(agent, how):
+    queue, turns = asyncio.Queue(), asyncio.Semaphore()
+
+    async def produce():
+        async with turns:
+            queue.put_nowait(await agent.receive())
+
+    async def consume():
+        return [await queue.get(), await queue.get()]
+
+    tasks = [asyncio.create_task(each) for each in (consume(), produce(), produce())]
+    if how == "wait":
+        await asyncio.wait(tasks)
+    elif how == "as_completed":
+        for each in asyncio.as_completed(tasks):
+            await each
+    elif how == "shield":
+        await asyncio.shield(asyncio.gather(*tasks))  # noqa: TID251 - as programs do
+    return await tasks[0]
+
+
+@pytest.mark.parametrize("how", ["task", "wait", "as_completed", "shield"])
+@simulated()
+async def test_tasks_that_wait_for_each_other_hold_no_worker(cluster, client, caplog, how):
+    async with client.worker(cooperating):
+        run, tasks = await client.agent("a").start(cooperating, how), asyncio.all_tasks()
+        for message in "ab":
+            await asyncio.sleep(3)
+            assert await run.status() == "waiting"
+            assert not [each for each in asyncio.all_tasks() - tasks if "cooperating" in repr(each)]
+            await client.agent("a").send(message)
+        assert await run.result() == ["a", "b"]
+    assert caplog.messages == []
+
+
+@tallystick.workflow
+async def ticking(agent):
+    await asyncio.gather(asyncio.sleep(100), agent.sleep(100))
 
 
 @simulated()
-async def test_gather_never_returns_the_suspension_as_a_value(cluster, client):
-    await client.agent("a").run(gathering)
-    assert happened == [[None, None]]
+async def test_a_task_that_keeps_a_waiting_run_on_its_worker_for_long_is_warned_about(cluster, client, caplog):
+    warn_once.cache_clear()
+    await client.agent("a").run(ticking)
+    assert "workflow ticking keeps its worker" in caplog.text
+
+
+@tallystick.workflow
+async def forwarding(agent):
+    child = await agent.client.agent("b").start(with_a_named_step)
+    return [event.value async for event in child.output()]
+
+
+@simulated()
+async def test_a_parent_that_reads_the_output_of_a_child_leaves_room_for_it(cluster, client):
+    async with client.worker(forwarding, with_a_named_step, concurrency=1):
+        assert await (await client.agent("a").start(forwarding)).result(timeout_s=100) == ["inside", "done"]
 
 
 @tallystick.workflow

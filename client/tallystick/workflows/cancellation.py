@@ -1,0 +1,275 @@
+"""Gives the code a run's cancel: once in an execution, and at the same place in every execution.
+
+The first execution that delivers it notes where the code was: the calls in progress, the number that had returned, and
+the lines at which its tasks waited outside calls. It also notes which of those calls the cancel ended, and which went
+on, as a step does that catches it. A later execution holds back those calls and all later ones, whatever is stored for
+them, until the code is at that place again. It then cancels the code in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.notes import CANCELLED, Note
+from tallystick.runs.outcomes import Call
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.code import Code
+from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.values import Cancelled
+
+_QUIET_S: Final = 2.0
+"""A replay that makes no call gets the cancel after this long, if nothing suggests that it will make one."""
+_LONGEST_S: Final = 60.0
+"""The same, whatever its tasks are doing."""
+_LOOK_AGAIN_S: Final = 0.1
+_PLACE, _ENDED, _WENT_ON = "place", "ended", "went on"
+
+
+class Cancellation:
+    """The cancel of one execution.
+
+    Args:
+        scope: that of the workflow's own code.
+
+    Attributes:
+        is_replaying: the code has made no new call yet, so it may have kept results before it.
+    """
+
+    def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
+        self.is_wanted = bool(stored.cancel)
+        self.is_delivered = False
+        self.is_replaying = stored.has_run_before
+        self._stored, self._scope, self._code, self._suspension = stored, scope, code, suspension
+        self._loop = asyncio.get_running_loop()
+        self._earlier: Note | None = None
+        self._last_kept = ""
+        self._outermost: dict[str, str] = {}
+        """For the name of each call in progress, the key of the call outside steps that it belongs to."""
+        self._open: dict[str, None] = {}
+        self._returned = 0
+        self._returned_s = 0.0
+        self._to_reach: set[str] = set()
+        """The keys of the calls that were in progress when an earlier execution got the cancel."""
+        self._reached: set[str] = set()
+        """The same for this execution."""
+        self._held: dict[str, asyncio.Future[None]] = {}
+        self._news: asyncio.Future[None] | None = None
+        self._delivering: asyncio.Task[None] | None = None
+
+    def start(self, last_kept: str) -> None:
+        """Call this when the code has started. `last_kept` is the name of its newest kept result, or ""."""
+        self._last_kept, self._returned_s = last_kept, self._loop.time()
+        if self.is_wanted:
+            self._earlier = self._note(_PLACE)
+            if self._earlier is not None:
+                self._to_reach = set(self._earlier.value["open"])
+                self._code.stop_at = self._earlier.value["position"]
+            self.request()
+
+    def close(self) -> None:
+        """Call this when the execution is over."""
+        if self._delivering is not None:
+            self._delivering.cancel()
+
+    def request(self) -> None:
+        """Give the code the cancel that is stored: now, or once it has got its kept results."""
+        self.is_wanted = True
+        if self._code.is_blocking:
+            self.interrupt_waits()
+        elif self._code.future is not None and self._delivering is None and not self._suspension.over.done():
+            with outside_runs():
+                self._delivering = asyncio.create_task(self._deliver_when_due())
+
+    def was_missed(self) -> bool:
+        """Return whether the code has not got the cancel though an earlier execution has, and warn about that."""
+        is_missed = self._earlier is not None and not self.is_delivered
+        if is_missed:
+            self._warn_of_other_place()
+        return is_missed
+
+    # The calls of the code
+
+    def call_begins(self, call: Call) -> None:
+        """Record a call that has got its key."""
+        inside = call.caller.scope.inside
+        self._outermost[call.name] = self._outermost.get(inside, call.key)
+        if not inside:
+            self._open[call.key] = None
+        if call.name == self._last_kept:
+            self._last_kept = ""
+
+    def call_ends(self, call: Call) -> None:
+        """Record that the code gets the outcome of a call."""
+        self._outermost.pop(call.name, None)
+        if call.key in self._open:
+            del self._open[call.key]
+            self._returned, self._returned_s = self._returned + 1, self._loop.time()
+            self._tell_news()
+
+    def holds(self, call: Call, outcome_seq: int) -> bool:
+        """Return whether an earlier execution got the cancel before the outcome of this call, stored at that seq."""
+        if self._code.is_blocking:
+            return call.key in self._to_reach
+        if self._earlier is None or self.is_delivered:
+            return False
+        return call.key in self._to_reach or outcome_seq > self._earlier.seq or bool(self._note(_ENDED, call.key))
+
+    async def hold(self, call: Call) -> None:
+        """Raise the cancel in a call that has no outcome yet, if it is due. Return if it belongs to other calls."""
+        if self._code.is_blocking:
+            self.raise_in_thread(call.name)
+        elif self._is_pending:
+            self._held[call.key] = self._loop.create_future()
+            try:
+                self._tell_news()
+                await self._held[call.key]
+            finally:
+                del self._held[call.key]
+
+    def went_on(self, call: Call) -> bool:
+        """Return whether this call had an outcome in an earlier execution, although the cancel had reached it."""
+        return self.is_delivered and bool(self._note(_WENT_ON, call.key)) and not self._note(_ENDED, call.key)
+
+    async def note_outcome(self, call: Call) -> None:
+        """Remember a call that has a result or a failure after the cancel, as a step does that has caught it."""
+        if call.key in self._reached:
+            await self._scope.order.turn(math.inf)  # A `TaskGroup` takes some turns to pass the cancel on.
+            self._add_note(_WENT_ON, call.key)
+
+    def note_cancel(self, call: Call) -> None:
+        """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count."""
+        if self.is_delivered and call.key in self._open:
+            self._add_note(_ENDED, call.key)
+
+    # Blocking code, which gets the cancel only in calls
+
+    def raise_in_thread(self, name: str) -> None:
+        """Raise the cancel in the call with this name, if it is due there. Any thread may call this."""
+        key = self._outermost.get(name, "")
+        if key in self._to_reach or self._is_due_in_threads:
+            self._take_in_threads([key])
+            raise Cancelled
+
+    def interrupt_waits(self) -> None:
+        """Raise the cancel in the waits of blocking code, if it is due."""
+        if self._code.is_blocking and self._suspension.waits and self._is_due_in_threads:
+            self._take_in_threads([self._outermost.get(wait.call, "") for wait in self._suspension.waits])
+            self._suspension.interrupt(Cancelled(), lambda _: True)
+
+    @property
+    def _is_due_in_threads(self) -> bool:
+        """If an earlier execution got it in a call that has not come yet, another thread may still make that call."""
+        return self._is_pending and (self._earlier is None or len(self._scope.run.threads) <= 1)
+
+    def _take_in_threads(self, keys: list[str]) -> None:
+        if self._earlier is not None and self._to_reach.isdisjoint(keys):
+            self._warn_of_other_place()
+        self.is_delivered = self._suspension.knows_cancel = True
+        self._to_reach.difference_update(keys)
+        self._reached.update(keys)
+        self._loop.call_soon_threadsafe(self._note_place, keys)
+
+    # Async code
+
+    async def _deliver_when_due(self) -> None:
+        """Results that the code has not seen yet come first, and later ones wait behind the cancel."""
+        await self._scope.order.turn(math.inf)
+        while not ((is_same_place := self._is_at_earlier_place()) or self._is_due_elsewhere()):
+            self._news = self._loop.create_future()
+            news = [self._news, *self._code.tasks.wake_ups()]
+            await asyncio.wait(news, timeout=_LOOK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
+            await self._scope.order.turn(math.inf)
+        self._deliver(is_same_place=is_same_place)
+        held = dict(self._held)
+        await self._scope.order.turn(math.inf)  # By then it has reached the calls that the function's task awaits.
+        for key, released in held.items():
+            if self._note(_ENDED, key) or not (is_same_place or key in self._to_reach):
+                released.cancel()
+            elif not released.done():  # It was shielded, or ran in the background.
+                released.set_result(None)
+
+    def _deliver(self, *, is_same_place: bool) -> None:
+        if self._earlier is None:
+            self._note_place(list(self._open))
+        elif not (is_same_place or self._is_stopped or (self._to_reach and self._to_reach <= self._held.keys())):
+            self._warn_of_other_place()
+        self.is_delivered = self._suspension.knows_cancel = True
+        self._reached, self._code.stop_at = set(self._open), ""
+        if self._code.future is not None:
+            self._code.future.cancel()
+
+    def _is_at_earlier_place(self) -> bool:
+        if self._earlier is None:
+            return False
+        place = self._earlier.value
+        if self._returned < place["returned"] or not self._to_reach <= self._held.keys():
+            return False
+        if place["position"]:
+            return self._is_stopped
+        return Counter(place["places"]) <= Counter(self._code.tasks.places())
+
+    def _is_due_elsewhere(self) -> bool:
+        """Return whether to wait no longer for kept results, or for the place of an earlier execution."""
+        if not self.is_replaying:
+            return True
+        tasks, quiet_s = self._code.tasks, self._loop.time() - self._returned_s
+        if quiet_s >= _LONGEST_S:
+            if self._last_kept and not self._held:
+                self._warn_of_other_place()
+            return True
+        if self._suspension.calls > len(self._held):
+            return False
+        is_expected = self._earlier is not None or (self._last_kept and not tasks.is_in_call(tasks.main))
+        if is_expected and (tasks.is_at_work() or tasks.has_time_limit()):
+            return False
+        return bool(self._held) or self._is_stopped or (quiet_s >= _QUIET_S and not tasks.has_timer())
+
+    @property
+    def _is_stopped(self) -> bool:
+        return bool(self._code.stop_at) and self._code.stop_at == self._code.position
+
+    def _tell_news(self) -> None:
+        if self._news is not None and not self._news.done():
+            self._news.set_result(None)
+
+    # Both
+
+    @property
+    def _is_pending(self) -> bool:
+        return self.is_wanted and not self.is_delivered
+
+    def _note_place(self, keys: list[str]) -> None:
+        tasks = self._code.tasks
+        position = self._code.position if tasks.is_main_at_work() else ""
+        self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=tasks.places())
+
+    def _note(self, what: str, key: str = "") -> Note | None:
+        return self._scope.run.outcomes.notes.get(CANCELLED, self._note_key(what, key))
+
+    def _add_note(self, what: str, key: str = "", **value: object) -> None:
+        """The note is stored before anything that the code does afterwards."""
+        if self._note(what, key) is None:
+            self._scope.run.outcomes.notes.add(CANCELLED, self._note_key(what, key), value)
+
+    def _note_key(self, what: str, key: str) -> str:
+        return digest_of([what, key, self._stored.retries])  # A run that is retried can be cancelled anew.
+
+    def _warn_of_other_place(self) -> None:
+        warn_once(
+            f"a cancelled run of workflow {self._stored.workflow} was executed again and did not come back to the "
+            "place where it had been, so its cleanup may differ. Either its code has changed, or it waits for "
+            "something outside steps: put slow work into steps, and use agent.sleep for timers"
+        )
+
+
+def is_cancel(error: BaseException | None) -> bool:
+    """Return whether an error is a cancel, or a group of nothing else."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_cancel, error.exceptions))
+    return isinstance(error, asyncio.CancelledError | Cancelled)

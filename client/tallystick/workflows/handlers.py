@@ -1,0 +1,46 @@
+"""Finds out from a stack's bytecode whether an exception would meet anything but `finally` blocks on its way out."""
+
+from __future__ import annotations
+
+import dis
+import functools
+from types import CodeType, FrameType
+from typing import Any, Final, cast
+
+_CATCHING: Final = frozenset({"CHECK_EXC_MATCH", "CHECK_EG_MATCH", "WITH_EXCEPT_START"})
+"""Instructions of an `except` clause, and of the end of a `with` block."""
+
+
+def may_catch(innermost: FrameType, outermost: CodeType) -> bool:
+    """Return whether a frame below `outermost` is within a `try` that has `except`, or within a `with` block.
+
+    The frames of this package don't count, since they pass errors on.
+    """
+    frame: FrameType | None = innermost
+    while frame is not None and frame.f_code is not outermost:
+        is_own = str(frame.f_globals.get("__name__")).startswith("tallystick.")
+        if not is_own and _has_handler(frame.f_code, frame.f_lasti):
+            return True
+        frame = frame.f_back
+    return frame is None
+
+
+@functools.lru_cache(maxsize=1000)
+def _has_handler(code: CodeType, offset: int) -> bool:
+    bytecode = dis.Bytecode(code)
+    entries, instructions = cast("Any", bytecode).exception_entries, list(bytecode)
+
+    def handler_of(at: int) -> int | None:
+        return next((entry.target for entry in entries if entry.start <= at < entry.end), None)
+
+    seen = set[int]()
+    while (target := handler_of(offset)) is not None and target not in seen:
+        seen.add(target)
+        following = [each for each in instructions if each.offset >= target]
+        if following[0].opname == "PUSH_EXC_INFO":  # Other handlers only tidy up the stack, and raise again.
+            body = [each.opname for each in following if handler_of(each.offset) == handler_of(target)]
+            # A bare `except`, and a `finally` with `return`, `break` or `continue`, drop the exception unseen.
+            if body[1:2] == ["POP_TOP"] or "RERAISE" not in body or not _CATCHING.isdisjoint(body):
+                return True
+        offset = target
+    return False

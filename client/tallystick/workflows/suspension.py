@@ -1,0 +1,275 @@
+"""Decides when an execution gives up its worker: because its code only waits, or because it has lost its lease.
+
+From then on the execution is over. Its waits and all later calls raise `Suspended`, and no error, so that the code
+takes no other way because of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final, cast
+
+from tallystick.errors import Reason, StaleOwner, TallystickError, Unavailable, Undecided
+from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.scope import Scope, outside_runs
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.code import Code
+from tallystick.workflows.tasks import suspended
+from tallystick.workflows.values import Suspended
+
+_PRESSED_S: Final = 0.1
+"""How long a run may do nothing but wait if other runs wait for the worker."""
+_LOOK_AGAIN_S: Final = 2.0
+_AWAKE_LOOKS: Final = 30
+"""A run whose tasks have kept it on its worker at this many looks in a row is warned about."""
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Wait:
+    """One thing that the code waits for.
+
+    Attributes:
+        call: the name of the call that waits.
+        until_unix_ms: the wait is over at this cluster time at the latest.
+        is_inside: a step waits, so the run cannot be suspended for it.
+        question, run: the id of a question, or the number of a run.
+    """
+
+    call: str
+    until_unix_ms: int | None
+    is_inside: bool
+    wants_message: bool = False
+    question: str = ""
+    run: int = 0
+
+
+class Suspension:
+    """Counts the calls and waits of an execution, and suspends its run when only waits are left.
+
+    Args:
+        patience_s: how long the code may do nothing but wait.
+        store: completes the request that suspends the run, and sends it.
+        on_change: called when `needs_worker` may have changed.
+
+    Attributes:
+        calls: the number of calls outside steps that have not returned.
+        waits: each with the future that interrupts it with an error.
+        knows_cancel: the code has got the run's cancel, so that is no reason to wake it.
+    """
+
+    def __init__(
+        self,
+        stored: workflow_pb2.RunInfo,
+        code: Code,
+        lease: ClaimedLease,
+        patience_s: float,
+        store: Callable[[workflow_pb2.SuspendRunRequest], Awaitable[None]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.over: Final[asyncio.Future[None]] = self._loop.create_future()
+        self.waits: Final[dict[Wait, asyncio.Future[BaseException]]] = {}
+        self.calls = 0
+        self.knows_cancel = False
+        self.is_handed_back = False
+        self.suspending: asyncio.Task[None] | None = None
+        self._stored, self._code, self._lease = stored, code, lease
+        self._patience_s, self._store, self._on_change = patience_s, store, on_change
+        self._held = 0
+        self._readers = 0
+        self._in_steps: list[asyncio.Task[Any]] = []
+        self._awake_looks = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def needs_worker(self) -> bool:
+        """False while it cannot be suspended though it waits for another run, which may need this place."""
+        return not (self._readers or any(wait.run and (wait.is_inside or self._awake_looks) for wait in self.waits))
+
+    def press(self) -> None:
+        """Give up the worker sooner if the code only waits."""
+        if self._patience_s > _PRESSED_S:
+            self._patience_s = _PRESSED_S
+            self._changed()
+
+    def hand_back(self) -> None:
+        """Begin no further step, and suspend the run once those in progress have ended."""
+        self.is_handed_back, self._patience_s = True, 0.0
+        self._changed()
+
+    def abandon(self) -> None:
+        """Stop the code, also in the middle of its steps. The run is recovered once its lease has ended."""
+        if not self.over.done():
+            for task in dict.fromkeys([self._code.tasks.main, *self._in_steps]):
+                if task is not None and task is not asyncio.current_task():
+                    task.cancel()
+            self.mark_over(unwinds=True)
+
+    def mark_over(self, *, unwinds: bool = False) -> None:
+        """End the execution. With `unwinds`, its tasks that are between calls end too."""
+        if not self.over.done():
+            self.over.set_result(None)
+            if unwinds:
+                self._code.tasks.unwind()
+            self.interrupt(Suspended(), lambda _: True)
+            self._changed()
+            self._lease.lose()
+
+    def interrupt(self, error: BaseException, which: Callable[[Wait], bool]) -> None:
+        """Let some of the waits raise an error."""
+        for wait, interrupt in self.waits.items():
+            if which(wait) and not interrupt.done():
+                interrupt.set_result(error)
+
+    async def check_not_over(self) -> None:
+        """Raise `Suspended` if the run was suspended. If the node is just deciding that, wait for it."""
+        if self.suspending is not None and not self.over.done():
+            await asyncio.wait([self.suspending, self.over], return_when=asyncio.FIRST_COMPLETED)
+        if self.over.done():
+            raise suspended()
+
+    async def before_making(self, scope: Scope) -> None:
+        """Hold back a new call of a run that is being handed back."""
+        if self.is_handed_back and not scope.inside:
+            self._held += 1
+            try:
+                self._changed()
+                await asyncio.wait([self.over])
+            finally:
+                self._held -= 1
+        await self.check_not_over()
+
+    def count_call(self, scope: Scope, change: int) -> None:
+        """Record that a call begins (1) or ends (-1). The run is not suspended during a call that doesn't wait."""
+        if not scope.inside:
+            self._code.tasks.count_call(change)
+            self.calls += change
+            self._changed()
+
+    @contextmanager
+    def calling(self, scope: Scope) -> Iterator[None]:
+        """Count the block as a call in progress."""
+        self.count_call(scope, 1)
+        try:
+            with self.reaching_store():
+                yield
+        finally:
+            self.count_call(scope, -1)
+
+    @contextmanager
+    def waiting(self, wait: Wait) -> Iterator[asyncio.Future[BaseException]]:
+        """Count the block as a wait, and give it the future that interrupts it."""
+        self.waits[wait] = self._loop.create_future()
+        try:
+            self._changed()
+            yield self.waits[wait]
+        finally:
+            del self.waits[wait]
+            self._changed()
+
+    @contextmanager
+    def reading_output(self) -> Iterator[None]:
+        """Within the block the code follows another run, which may need this place."""
+        self._readers += 1
+        self._on_change()
+        try:
+            yield
+        finally:
+            self._readers -= 1
+
+    @contextmanager
+    def in_step(self, *, is_thread: bool) -> Iterator[None]:
+        """Let `abandon` end the block. A thread continues its step, but nothing waits for that any longer."""
+        task = cast("asyncio.Task[Any]", asyncio.current_task())
+        self._in_steps.append(task)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if is_thread and self.over.done():
+                raise suspended() from None
+            raise
+        finally:
+            self._in_steps.remove(task)
+
+    @contextmanager
+    def reaching_store(self) -> Iterator[None]:
+        """Raise `Suspended` in place of an error which says that the lease or the cluster is lost."""
+        try:
+            yield
+        except TallystickError as error:
+            self.raise_if_lost(error)
+            raise
+
+    def raise_if_lost(self, error: BaseException | None) -> None:
+        """Do the same for one error."""
+        is_own = isinstance(error, StaleOwner) and not self._lease.is_held
+        if is_own or isinstance(error, Unavailable | Undecided):
+            if not self.over.done():
+                run = self._stored
+                logger.warning("run %s of agent %s is left to be recovered: %s", run.id, run.agent, error)
+            self.abandon()
+            raise suspended() from None
+
+    def _changed(self) -> None:
+        """Start the time after which the run is suspended, or stop it if the code is doing something."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer, self._awake_looks = None, 0
+        is_idle = 0 < self.calls == self._held + sum(not wait.is_inside for wait in self.waits)
+        if is_idle and self.suspending is None and not self.over.done():
+            self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
+        self._on_change()
+
+    def _begin_suspending(self) -> None:
+        has_time_limit = self._code.tasks.has_time_limit()
+        is_at_work = has_time_limit or self._code.tasks.is_at_work()
+        if is_at_work and not self.is_handed_back:
+            self._stay_awake(has_time_limit=has_time_limit)
+            return
+        # The request is made now, since a cancel or another call may come before the task begins.
+        waits = list(self.waits)
+        times = [max(1, wait.until_unix_ms) for wait in waits if wait.until_unix_ms is not None]
+        request = workflow_pb2.SuspendRunRequest(
+            number=self._stored.number,
+            epoch=self._stored.epoch,
+            wake_unix_ms=1 if self._held or is_at_work else min(times, default=0),
+            wants_message=any(wait.wants_message for wait in waits),
+            questions=[wait.question for wait in waits if wait.question],
+            runs=[wait.run for wait in waits if wait.run],
+            knows_cancel=self.knows_cancel,
+        )
+        with outside_runs():
+            self.suspending = asyncio.create_task(self._suspend(request))
+
+    def _stay_awake(self, *, has_time_limit: bool) -> None:
+        self._awake_looks += 1
+        if has_time_limit:
+            warn_once(
+                f"workflow {self._stored.workflow} waits under a time limit of asyncio, so it keeps its worker, and "
+                "a later execution doesn't remember the timeout. Use timeout_s, or a race with agent.sleep"
+            )
+        elif self._awake_looks == _AWAKE_LOOKS:
+            warn_once(
+                f"workflow {self._stored.workflow} keeps its worker during a long wait, since one of its tasks or "
+                "threads is busy outside a step. Put slow work into steps, and use agent.sleep for timers"
+            )
+        self._idle_timer = self._loop.call_later(_LOOK_AGAIN_S, self._begin_suspending)
+        self._on_change()
+
+    async def _suspend(self, request: workflow_pb2.SuspendRunRequest) -> None:
+        try:
+            await self._store(request)
+        except TallystickError as error:
+            if error.reason is Reason.RUN_CIRCLE:
+                self.suspending, awaited = None, int(error.metadata["awaited"])
+                self.interrupt(error, lambda wait: wait.run == awaited)
+                self._changed()
+                return
+        self.mark_over(unwinds=True)

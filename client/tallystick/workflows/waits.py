@@ -1,0 +1,240 @@
+"""The calls of a workflow that wait: for a time, a message, an answer or another run."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Final, TypeVar, cast
+from weakref import WeakKeyDictionary
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON, decode
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.errors import Invalid
+from tallystick.leases.lease import ClaimedLease
+from tallystick.runs.identity import NOTE
+from tallystick.runs.notes import ASKED
+from tallystick.runs.outcomes import Call
+from tallystick.runs.questions import Question, Questions, check_answer
+from tallystick.runs.retry import mark_final
+from tallystick.runs.run import Run
+from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.code import Code
+from tallystick.workflows.gate import RECEIVE, SLEEP
+from tallystick.workflows.store import Duration, WorkflowStore, milliseconds, unix_ms_of
+from tallystick.workflows.suspension import Suspension, Wait
+from tallystick.workflows.tasks import retrieve, suspended
+from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
+
+T = TypeVar("T")
+
+_LONGEST_NAP_S: Final = 60.0
+"""A sleep looks at cluster time again after this long, since the worker's clock may drift."""
+_UNKNOWN_TIME_S: Final = 0.5
+_OVER: Final = 0
+"""The end of a wait that only looks."""
+
+
+class Waits:
+    """The waits of one execution. Their deadlines are stored, so they count across executions.
+
+    Attributes:
+        unseen: the names of the calls of `receive` that may have taken a message and have not returned it.
+        has_named_questions: the code has asked a question with an id of its own.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        stored: workflow_pb2.RunInfo,
+        store: WorkflowStore,
+        people: Questions,
+        lease: ClaimedLease,
+        code: Code,
+        suspension: Suspension,
+        cancellation: Cancellation,
+    ) -> None:
+        self.unseen: Final[dict[str, None]] = {}
+        self.has_named_questions = False
+        self._run, self._outcomes, self._stored, self._store, self._people = run, run.outcomes, stored, store, people
+        self._lease, self._code, self._suspension, self._cancellation = lease, code, suspension, cancellation
+        self._spare_receives: WeakKeyDictionary[Scope, list[int]] = WeakKeyDictionary()
+
+    async def now_unix_ms(self) -> int:
+        """Return cluster time."""
+        while (found := await self._own_run()).is_time_unknown:  # noqa: ASYNC110 - until the clocks agree
+            await asyncio.sleep(_UNKNOWN_TIME_S)
+        return found.now_unix_ms
+
+    async def sleep_until(self, unix_ms: int) -> None:
+        """Return at a cluster time. Nothing is stored."""
+        while unix_ms != _OVER and (left_ms := unix_ms - await self.now_unix_ms()) > 0:  # noqa: ASYNC110 - a timer
+            await asyncio.sleep(min(left_ms / 1000, _LONGEST_NAP_S))
+
+    async def recorded(
+        self, label: str, identity: JSON, timeout_s: float | None, look: Callable[[Wait], Awaitable[JSON]]
+    ) -> JSON:
+        """Return the kept outcome of a wait, or keep that of `look`."""
+        caller = current_caller()
+
+        async def remembered() -> JSON:
+            call = await self._outcomes.recall(Call(caller, label, digest_of([label, caller.scope.inside, identity])))
+            if call.is_kept:
+                return call.result
+            async with self._outcomes.making(call):
+                try:
+                    outcome = await look(await self._wait_of(call, timeout_s))
+                except RunCancelled:  # A cancel reaches the children too, and their end may be the first news of it.
+                    if not self._cancellation.is_delivered and (await self._own_run()).run.cancel:
+                        self._cancellation.request()
+                        await self._cancellation.hold(call)
+                    raise
+                return await self._outcomes.keep(call, outcome)
+
+        return await self._run.on_own_loop(remembered)
+
+    async def waiting(self, wait: Wait, look: Callable[[], Coroutine[object, None, T]] | None = None) -> T | None:
+        """Return what `look` returns, or None at the wait's time. The run may be suspended meanwhile.
+
+        `look` must change nothing: the node decides whether the wait is over when it suspends the run.
+        """
+        await self._suspension.check_not_over()
+        tasks: list[asyncio.Task[Any]] = [] if look is None else [asyncio.create_task(look())]
+        if wait.until_unix_ms is not None:
+            tasks.append(asyncio.create_task(self.sleep_until(wait.until_unix_ms)))
+        try:
+            with self._suspension.waiting(wait) as interrupt:
+                self._cancellation.interrupt_waits()
+                await asyncio.wait([interrupt, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+                task.add_done_callback(retrieve)
+        await self._suspension.check_not_over()
+        if interrupt.done():
+            raise interrupt.result()
+        return cast("T | None", next(task for task in tasks if task.done()).result())
+
+    async def sleep(self, until: datetime | Duration, key: str) -> None:
+        """Wait for a duration or until a time. See `Agent.sleep`."""
+        if isinstance(until, datetime):
+            unix_ms = unix_ms_of("until", until)
+            identity: JSON = {"until": unix_ms, "key": key}
+            await self.recorded(SLEEP, identity, None, lambda wait: self.waiting(replace(wait, until_unix_ms=unix_ms)))
+        else:  # The duration is no part of its identity, so code may compute it from the clock or draw it at random.
+            await self.recorded(SLEEP, key, milliseconds("until", until) / 1000, self.waiting)
+
+    async def receive(self, timeout_s: float | None) -> JSON:
+        """Take the next message, or return None after the timeout. See `Agent.receive`."""
+        if timeout_s is not None:
+            timeout_s = milliseconds("timeout_s", timeout_s) / 1000
+        caller = current_caller()
+        scope, digest = caller.scope, digest_of([RECEIVE, caller.scope.inside])
+        spare = self._spare_receives.setdefault(scope, [])
+        count = spare.pop() if spare else scope.counts.next(digest)
+        name = self._outcomes.name_of(RECEIVE, digest, count)
+        self.unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
+        try:
+            with outside_runs():
+                call = await self._outcomes.recall(Call(caller, RECEIVE, digest, is_question=True, count=count))
+                message = call.result
+                if not call.is_kept:
+                    async with self._outcomes.making(call):
+                        message = await self._take_message(call, await self._wait_of(call, timeout_s))
+        except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
+            spare[:] = sorted([*spare, count], reverse=True)
+            raise
+        if self._code.future is not None and self._code.future.done():  # The function has left this task behind.
+            raise suspended()
+        del self.unseen[name]
+        return message
+
+    async def answer(self, call: Call, question: Question, timeout_s: float | None, *, is_poll: bool) -> JSON:
+        """Ask a question unless an earlier execution has, and return its answer.
+
+        Args:
+            is_poll: the code only wanted to look, so the run is suspended at once, and `Agent.run` returns.
+        """
+        wait = replace(await self._wait_of(call, timeout_s), question=question.id)
+        notes, key = self._outcomes.notes, digest_of([question.id, self._stored.retries])
+        if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
+            if self.has_named_questions:
+                await self._people.withdraw_of_other_run(question)
+            with suppress(TimeoutError):
+                return await self._people.ask(question, 0)
+            notes.add(ASKED, key, {})
+        if is_poll:
+            self._suspension.press()
+            if notes.get(ASKED, _poll_key(question.id)) is None:
+                notes.add(ASKED, _poll_key(question.id), {})
+        await notes.write()
+        await self.waiting(wait, lambda: self._people.wait(question.agent, question.id, None))
+        try:
+            answer = await self._people.wait(question.agent, question.id, 0)
+        except TimeoutError:
+            raise unanswered(question.id) from None
+        with suppress(Invalid):
+            return check_answer(question, answer)
+        return await self._people.ask(question, timeout_s)  # That drops an answer which doesn't fit.
+
+    async def _own_run(self) -> workflow_pb2.RunResponse:
+        return await self._store.get(self._stored.agent, self._stored.id, is_brief=True)
+
+    async def _wait_of(self, call: Call, timeout_s: float | None) -> Wait:
+        until_unix_ms = self._outcomes.stored_deadline(call)
+        if until_unix_ms is None and timeout_s is not None:
+            until_unix_ms = await self.now_unix_ms() + math.ceil(timeout_s * 1000) if timeout_s > 0 else _OVER
+            if until_unix_ms != _OVER:
+                await self._outcomes.store_deadline(call, until_unix_ms)
+        await self._outcomes.notes.write()
+        return Wait(call.name, until_unix_ms, bool(call.caller.scope.inside))
+
+    async def _take_message(self, call: Call, wait: Wait) -> JSON:
+        ref, store = self._store.ref(self._stored.agent), self._store
+        request = workflow_pb2.TakeMessageRequest(
+            agent=ref, epoch=self._stored.epoch, step=call.name, actor=store.actor
+        )
+
+        async def has_message() -> bool:
+            watch = workflow_pb2.WatchInboxRequest(agent=ref)
+            async with aclosing(
+                store.follow(lambda stub: stub.WatchInbox, watch, workflow_pb2.WatchInboxResponse)
+            ) as news:
+                while not (await anext(news)).has_message:
+                    pass
+            return True
+
+        while not (
+            text := (await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))).value
+        ):
+            if wait.until_unix_ms == _OVER or not await self.waiting(replace(wait, wants_message=True), has_message):
+                return await self._outcomes.keep(call, None)
+        self._outcomes.was_kept(call)
+        return await store.values.restored(decode(text))
+
+
+def current_caller() -> Caller:
+    """Describe the code of a workflow that is making a call."""
+    return cast("Scope", CURRENT.get()).caller(is_thread=caller_thread.get() is not None)
+
+
+def unanswered(question_id: str) -> TimeoutError:
+    """Return the error for a question that has no answer in time."""
+    error = TimeoutError(f"question {question_id!r} has no answer yet; it stays open")
+    mark_final(error)
+    return error
+
+
+def poll_prefix(run: workflow_pb2.RunInfo, question_id: str) -> str:
+    """Return the first part of the name of the note which says that a run only wanted to look for this answer."""
+    return f"{steps_name(run.token)}:{NOTE}{ASKED}:{_poll_key(question_id)}:"
+
+
+def _poll_key(question_id: str) -> str:
+    return digest_of([question_id, "poll"])
