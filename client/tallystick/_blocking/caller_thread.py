@@ -100,5 +100,8 @@ def _answer(future: asyncio.Future[object], result: object) -> None:
 
 
 def _fail(future: asyncio.Future[object], error: Exception) -> None:
+    if isinstance(error, StopIteration):  # No future takes it, so it is replaced as in a coroutine.
+        cause, error = error, RuntimeError("the function raised StopIteration")
+        error.__cause__ = cause
     if not future.done():
         future.set_exception(error)

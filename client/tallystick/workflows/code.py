@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextvars
+import functools
 import sys
 import threading
 import types
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from typing import Any, Final
 
 from tallystick._model.digests import digest_of
@@ -95,19 +96,22 @@ class Code:
 
     def _start_thread(self, function: Callable[[], object]) -> asyncio.Future[object]:
         """The thread doesn't keep the program from ending."""
-        future: concurrent.futures.Future[object] = concurrent.futures.Future()
-        future.set_running_or_notify_cancel()
+        future: asyncio.Future[object] = self._run.loop.create_future()
         run, args = contextvars.copy_context().run, (self._call, function, future)
         threading.Thread(target=run, args=args, name="tallystick-run", daemon=True).start()
-        return asyncio.wrap_future(future)
+        return future
 
-    def _call(self, function: Callable[[], object], future: concurrent.futures.Future[object]) -> None:
+    def _call(self, function: Callable[[], object], future: asyncio.Future[object]) -> None:
         self._run.threads[self] = threading.get_ident()
         try:
-            future.set_result(function())
+            end = functools.partial(future.set_result, function())
         except SystemExit:
-            future.set_exception(RuntimeError("the workflow called sys.exit"))
+            end = functools.partial(future.set_exception, RuntimeError("the workflow called sys.exit"))
+        except StopIteration as stop:  # No future takes it, so it is replaced as in a coroutine.
+            replaced = RuntimeError("the workflow raised StopIteration").with_traceback(stop.__traceback__)
+            end = functools.partial(future.set_exception, replaced)
         except BaseException as error:  # noqa: BLE001 - the execution gets it
-            future.set_exception(error)
-        finally:
-            del self._run.threads[self]
+            end = functools.partial(future.set_exception, error)
+        del self._run.threads[self]
+        with suppress(RuntimeError):  # The client has been closed.
+            self._run.loop.call_soon_threadsafe(lambda: future.done() or end())

@@ -6,8 +6,11 @@ import asyncio
 import logging
 import os
 import signal
+import sys
+import threading
+import traceback
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, thread
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypedDict
@@ -26,6 +29,7 @@ from tallystick_node.cli.python_objects import load_workflows
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _KILLED_BY: Final = 128
 """Shells add this to the number of the signal that has ended a process."""
+_THREADS_END_S: Final = 0.3
 
 
 class _Options(TypedDict):
@@ -90,7 +94,7 @@ def work(
 
 
 async def _work(connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options) -> None:
-    stopping, workers = asyncio.Event(), list[_Started]()
+    stopping, workers, threads = asyncio.Event(), list[_Started](), threading.enumerate()
     async with AsyncExitStack() as stack:
         for start, is_async in ((_start_plain, False), (_start_async, True)):
             if of_kind := [each for each in workflows if each.is_async == is_async]:
@@ -107,6 +111,27 @@ async def _work(connection: Connection, workflows: Sequence[Workflow[Any]], acto
                 click.echo("Finishing the steps in progress. A second signal ends the worker at once.", err=True)
         await asyncio.gather(*(worker.stop() for worker in workers))
         await asyncio.gather(*ends)  # This raises the error of a worker that has stopped by itself.
+    if _has_busy_pool(threads):
+        await asyncio.sleep(_THREADS_END_S)
+        if _has_busy_pool(threads):  # Python would wait for it, though its run has been handed back.
+            _exit_now()
+
+
+def _has_busy_pool(earlier: Sequence[threading.Thread]) -> bool:
+    """Return whether a thread of a pool, other than the earlier ones, is running a task."""
+    frames = sys._current_frames()  # noqa: SLF001 - documented, despite its name
+    innermost = (frames.get(each.ident or 0) for each in threading.enumerate() if each not in earlier)
+    stacks = (traceback.walk_stack(frame) for frame in innermost if frame is not None)
+    places = ((frame.f_code.co_filename, frame.f_code.co_name) for stack in stacks for frame, _ in stack)
+    return (thread.__file__, "run") in places
+
+
+def _exit_now() -> None:
+    with suppress(OSError, ValueError):
+        click.echo("A step is still running on a thread. The worker ends without waiting for it.", err=True)
+        logging.shutdown()
+        sys.stdout.flush()
+    os._exit(0)
 
 
 async def _start_async(

@@ -109,6 +109,25 @@ def test_a_signal_lets_the_steps_finish_and_another_worker_continues(folder):
                 assert second.wait(WITHIN_S) in (128 + signal.SIGINT, 128 + signal.SIGTERM)
 
 
+THREADED = """
+import asyncio, tallystick, flows
+
+@tallystick.workflow
+async def threaded(agent):
+    await asyncio.to_thread(flows.slow_plain, "thread")
+"""
+
+
+def test_a_step_that_is_stuck_on_a_thread_does_not_keep_the_worker_after_its_grace(folder):
+    (folder / "threaded.py").write_text(THREADED)
+    with tallystick.sync.connect(folder / "agents") as client, working(folder, "threaded", "--grace", "0") as worker:
+        run = client.agent("a").start("threaded")
+        until_sync(lambda: marks(folder) == ["thread"])
+        worker.terminate()
+        assert (worker.wait(WITHIN_S), run.status()) == (0, "queued")
+        assert "ends without waiting" in worker.stderr.read()
+
+
 def test_a_restored_store_holds_its_runs_until_they_are_resumed(folder):
     def says(*args):
         result = CliRunner().invoke(main, [str(each) for each in args])

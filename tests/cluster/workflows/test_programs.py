@@ -123,6 +123,124 @@ def test_a_plain_function_gets_cancelled_once_and_cleans_up(client, where):
     assert happened == ["booked", "undone", "apologized"]
 
 
+@tallystick.step
+def talk_until_stopped():
+    try:
+        talk.__wrapped__()
+    except tallystick.Cancelled:
+        return "half a text"
+
+
+@tallystick.workflow
+def stoppable(agent):
+    text = talk_until_stopped()
+    agent.sleep(0.5)
+    return note(text)
+
+
+def test_a_cancel_that_a_plain_step_has_caught_does_not_come_again(client):
+    with client.worker(stoppable):
+        run = client.agent("stoppable").start(stoppable)
+        next(run.output())
+        run.cancel()
+        assert run.result(timeout_s=WITHIN_S) == "half a text"
+
+
+@tallystick.workflow
+def cancelled_in_one_thread(agent):
+    def listen():
+        time.sleep(0.3 if "first" in happened else 0)  # In the later execution, the other thread is faster.
+        try:
+            agent.receive()
+        except tallystick.Cancelled:
+            note("listener")
+
+    with agent.executor() as pool:
+        pool.submit(listen)
+        while "listener" not in happened:
+            time.sleep(0.01)
+            happened.append("first")
+        note(f"execution {'later' if 'slept' in happened else 'first'}")
+    happened.append("slept")
+    agent.sleep(0.5)
+
+
+def test_the_same_thread_gets_the_cancel_in_a_later_execution(client):
+    with client.worker(cancelled_in_one_thread):
+        run = client.agent("threads").start(cancelled_in_one_thread)
+        until_sync(lambda: happened.count("first") > 50)
+        run.cancel()
+        run.result(timeout_s=WITHIN_S)
+    assert [each for each in happened if each.startswith(("l", "e"))] == [
+        "listener",
+        "execution first",
+        "execution later",
+    ]
+
+
+@tallystick.workflow
+def deploying(agent):
+    note("sandbox started")
+    try:
+        if agent.ask("Deploy?", timeout_s=0):
+            note("deployed")
+    finally:
+        note("sandbox removed")
+
+
+def test_a_plain_function_that_only_looks_for_an_answer_does_not_clean_up_meanwhile(client):
+    with pytest.raises(TimeoutError, match="has no answer yet"):
+        client.agent("deploying").run(deploying)
+    client.answer(next(client.questions(agent="deploying")).id, value=True)
+    client.agent("deploying").run(deploying)
+    assert happened == ["sandbox started", "deployed", "sandbox removed"]
+
+
+@tallystick.step(attempts=1)
+def first_of(items):
+    return next(iter(items))
+
+
+@tallystick.workflow
+def exhausted(agent, where):
+    return first_of([]) if where == "step" else next(iter([]))
+
+
+@pytest.mark.parametrize("where", ["function", "step"])
+def test_a_plain_function_that_raises_stop_iteration_fails_its_run(client, where):
+    with client.worker(exhausted), pytest.raises(RuntimeError, match="StopIteration"):
+        client.agent(f"exhausted/{where}").start(exhausted, where).result(timeout_s=10)
+
+
+released = threading.Event()
+
+
+@tallystick.step
+def hang():
+    happened.append("hanging")
+    released.wait()
+
+
+@tallystick.workflow
+def hanging(agent):
+    try:
+        hang()
+    except BaseException as error:
+        happened.append(type(error))
+        raise
+
+
+def test_a_stopped_worker_leaves_nothing_that_waits_for_a_stuck_step(client):
+    with client.worker(hanging, grace_s=0):
+        client.agent("hanging").start(hanging)
+        until_sync(lambda: happened)
+    try:  # Closing the client would wait for such a task.
+        until_sync(lambda: all("Run._call" not in repr(each) for each in asyncio.all_tasks(client._portal._loop)))
+    finally:
+        released.set()
+    until_sync(lambda: happened == ["hanging", tallystick.Suspended])
+
+
 @tallystick.workflow
 def computing(agent, where):
     def compute():
