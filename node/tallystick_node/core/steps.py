@@ -36,6 +36,9 @@ class BeginStep:
         retry_of: an attempt that failed or whose outcome is unknown; 0 to start the first one.
         has_named_effect: a first attempt gets an effect key that is made of the step's name.
         mutation: appended to the log if the attempt starts.
+        expected_seq: as in `Append`, if the attempt starts.
+        elapsed_ms: how long the attempt has been running, if the client has deferred this command.
+        call: an event with the step's arguments, which is appended before `mutation`.
     """
 
     time_unix_ms: int
@@ -47,6 +50,9 @@ class BeginStep:
     epoch: int = 0
     actor: str = ""
     has_named_effect: bool = False
+    expected_seq: int | None = None
+    elapsed_ms: int = 0
+    call: Mutation | None = None
 
     def check(self) -> None:
         checks.check_target(self.target)
@@ -252,6 +258,11 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
             raise step_not_found(command.name)
     elif record.status.is_completed or record.attempt != command.retry_of:
         return _current_attempt(tables, record)
+    checks.check_expected_seq(command.expected_seq, log.seq)
+    before: tuple[MutationEvent, ...] = ()
+    if command.call is not None:  # The begin after it cannot be refused, since it refers to no payload.
+        before = (_record(tables, log, replace(command, mutation=command.call, idempotency=None)),)
+        log = checks.find_log(tables, command.target)
     event = _record(tables, log, command)
     begun = StepRecord(
         name=command.name,
@@ -260,12 +271,12 @@ def begin_step(tables: Tables, command: BeginStep) -> Applied:
         effect_origin=record.effect_origin if record is not None else _effect_origin(tables, log, command, event),
         begun_seq=event.seq,
         begun_position=event.position,
-        begun_unix_ms=event.time_unix_ms,
+        begun_unix_ms=max(0, event.time_unix_ms - command.elapsed_ms),
         actor=command.actor,
         epoch=command.epoch,
     )
     tables.steps.save(log.number, begun)
-    return Applied(StepResult(event.position, begun, is_granted=True), (event,))
+    return Applied(StepResult(event.position, begun, is_granted=True), (*before, event))
 
 
 def end_step(tables: Tables, command: EndStep) -> Applied:
