@@ -152,7 +152,7 @@ class Cancellation:
     def raise_in_thread(self, name: str) -> None:
         """Raise the cancel in the call with this name, if it is due there. Any thread may call this."""
         key = self._outermost.get(name, "")
-        if key in self._to_reach or self._is_due_in_threads:
+        if key and (key in self._to_reach or self._is_due_in_threads):
             self._take_in_threads([key])
             raise Cancelled
 

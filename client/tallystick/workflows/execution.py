@@ -188,7 +188,8 @@ class Execution(Run):
             step = scope.inside.removeprefix(f"{self.name}:")
         else:
             return  # A thread or task has outlived its attempt.
-        self._output.add(workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text))
+        event = workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text)
+        self._output.add(event, self._agent_log.deferred_begin(scope.inside))
 
     async def sleep(self, until: datetime | Duration, key: str) -> None:
         """Wait for a duration or until a time. See `Agent.sleep`."""
@@ -305,6 +306,7 @@ class Execution(Run):
             whole = (await self.store.get(stored.agent, stored.id)).run
             stored.arguments, stored.result = whole.arguments, whole.result
         earlier = await self._agent_log.earlier(self.name) if stored.has_run_before else []
+        self._agent_log.defer_begins(step.name for step in earlier)
         self._attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]

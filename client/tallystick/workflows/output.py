@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason, TallystickError
+from tallystick.runs.deferred import DeferredBegin
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 
@@ -36,7 +37,8 @@ class Output:
         self._writer = writer
         self._run = run
         self._on_lost = on_lost
-        self._events: deque[workflow_pb2.OutputEvent] = deque()
+        self._events: deque[tuple[workflow_pb2.OutputEvent, DeferredBegin | None]] = deque()
+        self._beginning: asyncio.Task[None] | None = None
         self._inside_bytes = 0
         self._outside_bytes = 0
         self._batches = 0
@@ -45,8 +47,12 @@ class Output:
         self._unstored = 0
         self._is_lost = False
 
-    def add(self, event: workflow_pb2.OutputEvent) -> None:
-        """Add an event. Any thread may call this."""
+    def add(self, event: workflow_pb2.OutputEvent, begin: DeferredBegin | None = None) -> None:
+        """Add an event. Any thread may call this.
+
+        Args:
+            begin: that of its step, which is stored first. It tells a later execution that there is output to withdraw.
+        """
         if len(event.value) > EVENT_BYTES:
             raise Invalid(
                 f"the emitted value has {len(event.value)} bytes; the limit is {EVENT_BYTES}",
@@ -54,7 +60,7 @@ class Output:
                 metadata={"limit": str(EVENT_BYTES)},
             )
         self._count(event)
-        self._events.append(event)
+        self._events.append((event, begin))
         self._writer.notice(self)
 
     async def flush(self) -> None:
@@ -67,15 +73,15 @@ class Output:
 
     def take(self, most_bytes: int) -> workflow_pb2.OutputBatch | None:
         """Return the next batch, or None if there is nothing to write."""
-        if self._is_lost or not self._events:
+        if self._is_lost or not self._has_ready_event():
             return None
         self._batches += 1
         run = self._run
         batch = workflow_pb2.OutputBatch(
             agent=self._writer.store.ref(run.agent), number=run.number, epoch=run.epoch, batch=self._batches
         )
-        while self._events and most_bytes > 0:
-            event = self._events.popleft()
+        while most_bytes > 0 and self._has_ready_event():
+            event, _ = self._events.popleft()
             batch.events.append(event)
             most_bytes -= event.ByteSize()
         self._unstored = len(batch.events)
@@ -89,6 +95,27 @@ class Output:
             self._is_lost = True
             self._on_lost()
         elif self._events:
+            self._writer.hurry(self)
+
+    def _has_ready_event(self) -> bool:
+        """Return whether the next event can be written. If it waits for the begin of its step, start to store that."""
+        if not self._events:
+            return False
+        _, begin = self._events[0]
+        if begin is None or begin.is_stored:
+            return True
+        self._beginning = self._beginning or asyncio.create_task(self._store_begin(begin))
+        return False
+
+    async def _store_begin(self, begin: DeferredBegin) -> None:
+        try:
+            await begin.store()
+        except TallystickError:
+            self._is_lost = True
+            self._stored.set()
+            self._on_lost()
+        else:
+            self._beginning = None
             self._writer.hurry(self)
 
     def _count(self, event: workflow_pb2.OutputEvent) -> None:

@@ -30,8 +30,6 @@ _TIMERS: Final = frozenset({asyncio.sleep.__code__, asyncio.to_thread.__code__})
 _TIMED: Final = frozenset({asyncio.wait.__code__, asyncio.wait_for.__code__})
 _LOCKS: Final = (asyncio.Lock, asyncio.Semaphore)
 _PRIMITIVES: Final = (*_LOCKS, asyncio.Queue, asyncio.Event, asyncio.Condition)
-_BLOCKED_IN: Final = frozenset({"threading", "tallystick._blocking.caller_thread"})
-"""A thread whose innermost frame is in one of these modules waits for another thread, or for a call."""
 
 
 class Tasks:
@@ -60,7 +58,7 @@ class Tasks:
         """Return whether a task or thread is between two calls, and may continue by itself."""
         frames = sys._current_frames() if self._run.threads else {}  # noqa: SLF001 - documented, despite its name
         innermost = (frames.get(ident) for ident in list(self._run.threads.values()))
-        if any(frame is not None and _module(frame) not in _BLOCKED_IN for frame in innermost):
+        if any(map(_is_thread_at_work, innermost)):
             return True
         survey = _Survey(self)
         return any(map(survey.is_at_work, survey.between_calls))
@@ -124,7 +122,7 @@ class Tasks:
                 continue
             if is_at_work:
                 task.cancel()
-            elif waiter is not None and not isinstance(waiter, asyncio.Task) and survey.group(task) is None:
+            elif waiter is not None and not (_passes_errors_on(waiter) or survey.group(task) is not None):
                 waiter.set_exception(Suspended())
 
     def own(self) -> Iterator[_Task]:
@@ -242,6 +240,15 @@ def _module(frame: types.FrameType | None) -> str:
     return "" if frame is None else str(frame.f_globals.get("__name__"))
 
 
+def _is_thread_at_work(frame: types.FrameType | None) -> bool:
+    """Return False for the innermost frame of a thread that waits for a call, or for the threads of a pool."""
+    if _module(frame) != "threading":
+        return frame is not None and _module(frame) != "tallystick._blocking.caller_thread"
+    while frame is not None and _module(frame) == "threading":
+        frame = frame.f_back
+    return not _module(frame).startswith("concurrent.futures.")
+
+
 def _number(task: _Task) -> tuple[int, str]:
     return len(task.get_name()), task.get_name()
 
@@ -258,6 +265,10 @@ def _parts(future: _Future) -> list[_Future]:
         return [part for child in children for part in _parts(child)]
     inner = None if isinstance(future, asyncio.Task) else _in_callback(future, "shield.", "inner")
     return [future] if inner is None or inner is future else _parts(inner)
+
+
+def _passes_errors_on(future: _Future) -> bool:
+    return isinstance(future, asyncio.Task) or _in_callback(future, "shield.", "inner") is not None
 
 
 def _in_callback(future: _Future, function: str, variable: str) -> _Future | None:

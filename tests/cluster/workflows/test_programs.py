@@ -244,7 +244,7 @@ def test_a_stopped_worker_leaves_nothing_that_waits_for_a_stuck_step(client):
 @tallystick.workflow
 def computing(agent, where):
     def compute():
-        time.sleep(0.4)
+        threading.Event().wait(0.4) if where == "event" else time.sleep(0.4)  # Libraries wait for sockets so.
         agent.send("computed")
 
     with agent.executor() as pool:
@@ -253,7 +253,7 @@ def computing(agent, where):
         return second() or other.result()
 
 
-@pytest.mark.parametrize("where", ["pool", "function"])
+@pytest.mark.parametrize("where", ["pool", "function", "event"])
 def test_a_run_is_not_suspended_while_one_of_its_threads_computes(client, where):
     with client.worker(computing):
         assert client.agent(f"computing/{where}").start(computing, where).result(timeout_s=10) == "computed"

@@ -236,7 +236,7 @@ async def pay():
 async def paying(agent, how):
     payment = asyncio.ensure_future(agent.step("pay", pay.__wrapped__) if how == "named" else pay())
     try:
-        await (asyncio.shield(payment) if how == "shielded" else payment)  # noqa: TID251 - as programs do
+        await (asyncio.shield(payment) if how == "shielded" else payment)
     except asyncio.CancelledError:
         await clean_up(agent, await payment if how == "shielded" else "unpaid")
         raise

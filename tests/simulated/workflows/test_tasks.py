@@ -135,7 +135,7 @@ async def cooperating(agent, how):
         for each in asyncio.as_completed(tasks):
             await each
     elif how == "shield":
-        await asyncio.shield(asyncio.gather(*tasks))  # noqa: TID251 - as programs do
+        await asyncio.shield(asyncio.gather(*tasks))
     return await tasks[0]
 
 
@@ -158,6 +158,7 @@ async def ticking(agent):
     await asyncio.gather(asyncio.sleep(100), agent.sleep(100))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_task_that_keeps_a_waiting_run_on_its_worker_for_long_is_warned_about(cluster, client, caplog):
     warn_once.cache_clear()
