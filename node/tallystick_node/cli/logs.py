@@ -61,6 +61,20 @@ class TextFormatter(logging.Formatter):
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Leave out gRPC's error about an answer that it could not send, except at the level debug.
+
+    gRPC ignores that failure if it already knows that the caller has gone, and logs a traceback if it learns that a
+    moment later. An operation that gRPC refuses to start has another text, and stays in the log as the bug that it is.
+    """
+    is_unsent = (
+        record.getMessage().startswith("ExecuteBatchError raised in core by servicer method")
+        and record.exc_info is not None
+        and str(record.exc_info[1]).startswith('Failed "execute_batch"')
+    )
+    return not is_unsent or logging.getLogger().isEnabledFor(logging.DEBUG)
+
+
 def set_up(level: str, log_format: str) -> None:
     """Write all logs to stderr. Called once, by the node's process.
 
@@ -71,3 +85,4 @@ def set_up(level: str, log_format: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)

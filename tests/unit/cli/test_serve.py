@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -128,6 +129,29 @@ def test_a_line_of_text_has_its_fields_too() -> None:
     assert logs.TextFormatter().format(record("leader elected", event="x", term=4)) == (
         "22:13:20.500 info    consensus: leader elected term=4"
     )
+
+
+@pytest.mark.parametrize(
+    ("level", "message", "error", "is_logged"),
+    [
+        ("info", "ExecuteBatchError raised in core", 'Failed "execute_batch": (...)', False),
+        ("debug", "ExecuteBatchError raised in core", 'Failed "execute_batch": (...)', True),
+        ("info", "ExecuteBatchError raised in core", "Failed grpc_call_start_batch: 8", True),
+        ("info", "Unexpected [ExecuteBatchError] raised", 'Failed "execute_batch": (...)', True),
+    ],
+)
+def test_an_answer_that_grpc_could_not_send_is_no_error_of_the_node(
+    level: str, message: str, error: str, *, is_logged: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    root, of_grpc = logging.getLogger(), logging.getLogger("grpc._cython.cygrpc")
+    level_before = root.level
+    with patch.object(root, "handlers", []), patch.object(of_grpc, "filters", []):
+        try:
+            logs.set_up(level, "json")
+            of_grpc.error("%s by servicer method [/Service/Method]", message, exc_info=Exception(error))
+        finally:
+            root.setLevel(level_before)
+    assert (message in capsys.readouterr().err) == is_logged
 
 
 PARENT = """
