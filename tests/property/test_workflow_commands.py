@@ -44,13 +44,13 @@ def draw(rng, store, now):
     }
     commands = [
         *[start(agent, run_id, continues=flag, inherits_cancel=rng.random() < 0.5, **options)] * 4,
-        *[claim(pick(["", "a/"]), key=str(rng.randrange(30)), limit=pick([1, 3]))] * 4,
+        *[replace(claim(pick(["", "a/"]), key=str(rng.randrange(99)), limit=pick([1, 3])), is_repeated=flag)] * 4,
         runs.CancelRun(now, of, run_id, flag),
-        runs.PassOnCancels(now),
+        runs.PassOnChanges(now),
         runs.RetryRun(now, of, run_id, rng.randrange(2)),
         runs.RemoveEndedRuns(now, now - 100, now - 20),
         inbox.SendMessage(now, of, run_id, b"1"),
-        pick([schedule(agent, NOW), schedules.DeleteSchedule(now, of, "s")]),
+        replace(pick([schedule(agent, NOW), schedules.DeleteSchedule(now, of, "s")]), key=run_id),
         schedules.FireSchedule(now, of, "s", NOW, NOW),
         pick([AcquireLease(now, of, "someone", 1000), ReleaseLease(now, of, epoch), ExpireLease(now, of, epoch, 0)]),
         ReleaseLease(now, of, epoch),
@@ -83,16 +83,18 @@ def check_queues(store):
             assert (first.status is RunStatus.RUNNING) == (is_held and lease.epoch == first.epoch)
             assert not first.has_turn or first.has_timer == (first.status is RunStatus.WAITING)
             assert first.due_unix_ms or first.status is not RunStatus.QUEUED
+    pending = {str(number) for _, number in store.rows.pending_wakes(100)}
     for run in known:
         waits = store.rows.waits(run.number)
         assert not waits or run.status is RunStatus.WAITING
-        assert not any(runs._is_over(tables, run.namespace, wait) for wait in waits), "a wake-up is lost"
+        assert {wait.name for wait in waits if runs._is_over(tables, run.namespace, wait)} <= pending, "a lost wake-up"
         assert not (run.status.has_ended and (run.has_turn or run.ready_unix_ms))
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 3))])
 def test_random_commands_keep_the_rules_on_all_replicas(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "RUNS_CANCELLED_AT_ONCE", 1)
+    monkeypatch.setattr(limits, "RUNS_WOKEN_AT_ONCE", 1)
     monkeypatch.setattr(limits, "QUEUED_RUNS", 4)
     rng, history = random.Random(seed), []
     with closing(Store(tmp_path / "first.db")) as store:

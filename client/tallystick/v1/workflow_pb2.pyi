@@ -755,6 +755,7 @@ class SetScheduleRequest(_message.Message):
     CRON_FIELD_NUMBER: _builtins.int
     TIMEZONE_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -762,6 +763,8 @@ class SetScheduleRequest(_message.Message):
     timezone: _builtins.str
     """a name of the IANA database; empty means UTC"""
     actor: _builtins.str
+    key: _builtins.str
+    """identifies a retry, so that a delayed attempt undoes no later change; it may be empty"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -774,10 +777,11 @@ class SetScheduleRequest(_message.Message):
         cron: _builtins.str = ...,
         timezone: _builtins.str = ...,
         actor: _builtins.str = ...,
+        key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "cron", b"cron", "name", b"name", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "cron", b"cron", "key", b"key", "name", b"name", "timezone", b"timezone", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -789,7 +793,10 @@ class DeleteScheduleRequest(_message.Message):
 
     AGENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    key: _builtins.str
+    """as in SetScheduleRequest"""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     def __init__(
@@ -797,10 +804,11 @@ class DeleteScheduleRequest(_message.Message):
         *,
         agent: _common_pb2.AgentRef | None = ...,
         name: _builtins.str = ...,
+        key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "key", b"key", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -816,7 +824,7 @@ class ScheduleResponse(_message.Message):
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
     def schedule(self) -> Global___ScheduleInfo:
-        """absent if there was none to delete"""
+        """absent if there was none to delete, or if an earlier attempt has deleted it"""
 
     def __init__(
         self,
@@ -997,11 +1005,14 @@ class ClaimRunsRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    IS_REPEATED_FIELD_NUMBER: _builtins.int
     claim: _builtins.str
     """identifies a retry"""
     ttl_ms: _builtins.int
     limit: _builtins.int
     actor: _builtins.str
+    is_repeated: _builtins.bool
+    """An earlier attempt with this `claim` got no answer. If that one arrives after this one, it claims nothing."""
     @_builtins.property
     def work(self) -> Global___Work: ...
     @_builtins.property
@@ -1017,10 +1028,11 @@ class ClaimRunsRequest(_message.Message):
         ttl_ms: _builtins.int = ...,
         limit: _builtins.int = ...,
         actor: _builtins.str = ...,
+        is_repeated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "claim", b"claim", "limit", b"limit", "max_recoveries", b"max_recoveries", "ttl_ms", b"ttl_ms", "work", b"work"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "claim", b"claim", "is_repeated", b"is_repeated", "limit", b"limit", "max_recoveries", b"max_recoveries", "ttl_ms", b"ttl_ms", "work", b"work"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -166,12 +166,13 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             timezone,
             next_time_unix_ms(cron, timezone, now),
             calls.actor(context, request.actor),
+            request.key,
         )
         return await self._submit_schedule(command, context)
 
     @calls.unary
     async def DeleteSchedule(self, request: pb.DeleteScheduleRequest, context: Context) -> pb.ScheduleResponse:
-        command = schedules.DeleteSchedule(self._log.unix_ms(), _target(request.agent), request.name)
+        command = schedules.DeleteSchedule(self._log.unix_ms(), _target(request.agent), request.name, request.key)
         return await self._submit_schedule(command, context)
 
     @calls.unary
@@ -237,6 +238,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 request.limit,
                 calls.actor(context, request.actor),
                 ignores_time=not self._log.knows_time,
+                is_repeated=request.is_repeated,
             )
 
         claim().check()
@@ -245,8 +247,9 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if request.limit and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
         command = claim()
-        # All idle workers learn of a run, and those that come too late need no entry in the log.
-        found = self._read(
+        # All idle workers learn of a run, and those that come too late need no entry in the log. A repeated claim
+        # does, since its receipt stops the earlier attempts.
+        found = request.is_repeated or self._read(
             lambda: self._rows.ready(work, command.until_unix_ms, 1) or self._rows.claimed(work, holder, request.claim)
         )
         claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()

@@ -164,12 +164,13 @@ def _select(tables: Tables, command: DeleteAgents) -> tuple[list[LogRecord], boo
 
 def _fitting(tables: Tables, logs: Sequence[LogRecord]) -> int:
     """Return how many of the first logs one command deletes. The longest does not count, so that any agent can go."""
-    if sum(log.seq for log in logs) <= limits.DELETED_MUTATIONS:
+    if len(logs) == 1 or (not tables.workflows.exist and sum(log.seq for log in logs) <= limits.DELETED_MUTATIONS):
         return len(logs)
     total = longest = 0
     for at, log in enumerate(logs):
         anchor = tables.retention.anchor(log)
         mutations = log.seq - (anchor.point.seq if anchor is not None else 0)
+        mutations += tables.workflows.count_rows(log.target, limits.DELETED_MUTATIONS + 1)
         total, longest = total + mutations, max(longest, mutations)
         if total - longest > limits.DELETED_MUTATIONS:
             return at

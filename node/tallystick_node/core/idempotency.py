@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 from tallystick.errors import Invalid, Reason
 from tallystick_node.core import checks, limits
 from tallystick_node.core.hashing import hash_parts
-from tallystick_node.core.types import MAIN, LogRecord, RememberedKey
+from tallystick_node.core.types import MAIN, Idempotency, LogRecord, RememberedKey
 
 if TYPE_CHECKING:
     from tallystick_node.core.branches import BranchDeletedEvent
     from tallystick_node.core.logs import DeletedEvent
     from tallystick_node.core.state_machine import Event, Tables
-    from tallystick_node.core.types import Idempotency, Target
+    from tallystick_node.core.types import Target
 
 EventT = TypeVar("EventT", bound="Event")
 
@@ -151,6 +151,18 @@ def add_receipt(tables: Tables, name: str, idempotency: Idempotency | None, befo
     count = tables.receipts.add(name, Receipt(idempotency.fingerprint, before, tables.position, more))
     if count > limits.RECEIPTS_REMEMBERED and count % limits.RECEIPTS_PRUNE_STEP == 0:
         tables.receipts.forget(count - limits.RECEIPTS_REMEMBERED)
+
+
+def is_first_attempt(tables: Tables, key: str, subject: Iterable[str]) -> bool:
+    """Return whether no attempt of a request has left a receipt by `note_attempt`."""
+    return not key or tables.receipts.find(receipt_name(Idempotency(key, b""), subject)) is None
+
+
+def note_attempt(tables: Tables, key: str, subject: Iterable[str]) -> None:
+    """Store a receipt for a request that has a key. It has no fingerprint, so it keeps none of the request's data."""
+    if key:
+        idempotency = Idempotency(key, b"")
+        add_receipt(tables, receipt_name(idempotency, subject), idempotency, tables.position)
 
 
 def keep_erased_keys(tables: Tables, logs: Iterable[LogRecord], now_unix_ms: int) -> None:

@@ -135,8 +135,8 @@ DELETED_AGENTS: Final = 1000
 another command."""
 
 DELETED_MUTATIONS: Final = 200_000
-"""Retained mutations of the agents that one transaction deletes, without the agent that has most. Fixed: as
-`DELETED_AGENTS`."""
+"""Retained mutations of the agents that one transaction deletes, without the agent that has most. Each kept run, output
+event, message and schedule counts as a mutation. Fixed: as `DELETED_AGENTS`."""
 
 DELETED_PREFIXES: Final = 100
 """Name prefixes that one transaction deletes."""
@@ -153,8 +153,8 @@ COPIED_BYTES: Final = 64 * 1024 * 1024
 `COPY_QUOTA`."""
 
 RECEIPTS_REMEMBERED: Final = 65_536
-"""Idempotency keys that the cluster remembers of copies, deletions of teams and checkpoints, and transactions with
-deletions: at least the newest ones up to this number. Fixed."""
+"""Idempotency keys that the cluster remembers of copies, deletions of teams and checkpoints, transactions with
+deletions, changes of schedules and repeated claims of workers: at least the newest ones up to this number. Fixed."""
 
 RECEIPTS_PRUNE_STEP: Final = 4096
 """Number of those keys that are removed at a time. Fixed."""
@@ -309,6 +309,9 @@ ERASED_RUN_KEYS: Final = 1000
 
 RUNS_CANCELLED_AT_ONCE: Final = 300
 """Children of cancelled runs that one command reaches. The leader continues with the others at once."""
+
+RUNS_WOKEN_AT_ONCE: Final = 300
+"""Runs that one command wakes because runs that they wait for have ended. The leader wakes the others at once."""
 
 RUNS_REMOVED_AT_ONCE: Final = 100
 """Ended runs, outputs and taken messages that one command removes. It removes fewer runs if their output is large."""

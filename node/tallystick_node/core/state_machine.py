@@ -155,7 +155,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         _command(runs.SuspendRun, runs.suspend, Since.WORKFLOWS),
         _command(runs.EndRun, runs.end, Since.WORKFLOWS),
         _command(runs.CancelRun, runs.cancel, Since.WORKFLOWS),
-        _command(runs.PassOnCancels, runs.pass_on_cancels, Since.WORKFLOWS),
+        _command(runs.PassOnChanges, runs.pass_on_changes, Since.WORKFLOWS),
         _command(runs.RetryRun, runs.retry, Since.WORKFLOWS),
         _command(runs.ResumeRuns, runs.resume, Since.WORKFLOWS),
         _command(runs.RemoveEndedRuns, runs.remove_ended, Since.WORKFLOWS),

@@ -73,7 +73,7 @@ from tallystick_node.services.retention.archive.writer import ArchiveWriter, ope
 from tallystick_node.services.retention.log_reader import LogReader
 from tallystick_node.services.retention.task import RetentionTask
 from tallystick_node.services.schema_checks import SchemaChecks
-from tallystick_node.services.workflows import CancelTask, RunRemovalTask, WorkflowChanges
+from tallystick_node.services.workflows import PassOnTask, RunRemovalTask, WorkflowChanges
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer
@@ -177,7 +177,7 @@ class NodeParts:
         self.lease_expiry = LeaseExpiryTask(log, reads.leases, self._host.clock)
         self.payload_collection = PayloadCollectionTask(log, reads.payloads, config.payload_grace_s)
         self.workflow_changes = WorkflowChanges(reads.workflows)
-        self.run_cancels = CancelTask(log, reads.workflows, self.workflow_changes)
+        self.run_changes = PassOnTask(log, reads.workflows, self.workflow_changes)
         self.run_removal = RunRemovalTask(
             log, reads.workflows, self.workflow_changes, config.runs_kept_s, config.run_output_kept_s
         )

@@ -131,7 +131,7 @@ class Node:
                     tasks.create_task(self._parts.lease_expiry.run(), name="leases"),
                     tasks.create_task(self._parts.payload_collection.run(), name="payloads"),
                     tasks.create_task(self._parts.run_removal.run(), name="runs"),
-                    tasks.create_task(self._parts.run_cancels.run(), name="cancels"),
+                    tasks.create_task(self._parts.run_changes.run(), name="run changes"),
                     tasks.create_task(self._parts.retention_task.run(), name="retention"),
                     tasks.create_task(self._sync_state_regularly(), name="checkpoints"),
                     tasks.create_task(self._check_regularly(), name="look around"),

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.workflows.records import WorkflowEvent
-from tallystick_node.core.workflows.runs import PassOnCancels, RemoveEndedRuns, RunsResult
+from tallystick_node.core.workflows.runs import PassOnChanges, RemoveEndedRuns, RunsResult
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
@@ -21,7 +21,7 @@ PROGRESS_S: Final = 5.0
 """A stream about workflows sends a message after this time at the latest, so that its client notices a lost node."""
 
 _SUBMIT_TIMEOUT_S: Final = 5.0
-_CANCEL_AGAIN_S: Final = 0.5
+_PASS_ON_AGAIN_S: Final = 0.5
 _REMOVE_AGAIN_S: Final = 30.0
 """The pause of a node that cannot remove what is due, since it doesn't lead or the clocks disagree."""
 _BETWEEN_REMOVALS_S: Final = 0.05
@@ -38,15 +38,15 @@ class WorkflowChanges:
         self._waiting: dict[Subject, dict[asyncio.Future[None], None]] = {}
         self._is_closed = False
         self.tables_exist: Final = asyncio.Event()
-        self.has_cancels: Final = asyncio.Event()
+        self.has_pending: Final = asyncio.Event()
         self.on_events(())
 
     def on_events(self, events: Sequence[Event]) -> None:
         if not self._tables.exist or (events and not any(type(event) is WorkflowEvent for event in events)):
             return
         self.tables_exist.set()
-        if self._tables.may_have_pending_cancels:
-            self.has_cancels.set()
+        if self._tables.may_have_pending:
+            self.has_pending.set()
         changed = self._tables.take_changed_agents()
         if changed is None or not events:  # Without events, a snapshot has replaced the state.
             self._wake(list(self._waiting))
@@ -94,8 +94,8 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-class CancelTask:
-    """Background task that passes cancels on to the children that were too many for one command."""
+class PassOnTask:
+    """Background task that passes cancels and ends on to children and waiters that were too many for one command."""
 
     def __init__(self, log: ReplicatedLog, tables: SqlWorkflowTables, changes: WorkflowChanges) -> None:
         self._log = log
@@ -103,18 +103,18 @@ class CancelTask:
         self._changes = changes
 
     async def run(self) -> None:
-        """Pass cancels on until this task is cancelled."""
-        while await self._changes.has_cancels.wait():
-            if self._log.read_or_stop(self._tables.first_pending_cancel) is None:
-                self._tables.may_have_pending_cancels = False
-                self._changes.has_cancels.clear()
+        """Pass changes on until this task is cancelled."""
+        while await self._changes.has_pending.wait():
+            if not self._log.read_or_stop(self._tables.has_pending):
+                self._tables.may_have_pending = False
+                self._changes.has_pending.clear()
             elif self._log.leading_term is None:
-                await asyncio.sleep(_CANCEL_AGAIN_S)
+                await asyncio.sleep(_PASS_ON_AGAIN_S)
             else:
                 try:
-                    await self._log.submit(PassOnCancels(self._log.unix_ms()), _SUBMIT_TIMEOUT_S, RunsResult)
+                    await self._log.submit(PassOnChanges(self._log.unix_ms()), _SUBMIT_TIMEOUT_S, RunsResult)
                 except TallystickError:  # The leader has changed, or the disk is full. Both are logged elsewhere.
-                    await asyncio.sleep(_CANCEL_AGAIN_S)
+                    await asyncio.sleep(_PASS_ON_AGAIN_S)
 
 
 class RunRemovalTask:

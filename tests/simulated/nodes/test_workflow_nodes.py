@@ -172,6 +172,42 @@ def test_the_next_leader_passes_on_a_cancel_that_has_not_reached_all_children(mo
 
 
 @tallystick.workflow
+async def awaiting(agent):
+    return await agent.client.agent("awaited").get_run("r").result()
+
+
+def test_the_leader_wakes_the_waiters_that_were_too_many_for_one_command(monkeypatch):
+    async def scenario(_cluster, client):
+        async with client.worker(receiving, awaiting):
+            await client.agent("awaited").start(receiving, id="r")
+            waiters = [await client.agent(f"waiter/{number}").start(awaiting) for number in range(3)]
+            for run in waiters:
+                await has_status(run, "waiting")
+            await client.agent("awaited").send("hello")
+            assert [await run.result(timeout_s=1) for run in waiters] == ["hello"] * 3
+
+    monkeypatch.setattr(limits, "RUNS_WOKEN_AT_ONCE", 1)
+    play(scenario, nodes=1)
+
+
+def test_a_repeated_claim_that_finds_no_run_still_stops_its_first_attempt():
+    async def scenario(_cluster, client):
+        async def claim(key, **options):
+            work = workflow_pb2.Work(namespace=client.namespace, workflows=[receiving.name], holder="worker")
+            request = workflow_pb2.ClaimRunsRequest(
+                work=work, max_recoveries=[0], claim=key, ttl_ms=1000, limit=1, **options
+            )
+            return (await client._calls.write(lambda node: node.workflows.ClaimRuns, request, key="", timeout_s=5)).runs
+
+        assert not await claim("first", is_repeated=True)
+        await client.agent("a").start(receiving)
+        assert not await claim("first")
+        assert await claim("second")
+
+    play(scenario, nodes=1)
+
+
+@tallystick.workflow
 async def starting(agent, count):
     for number in range(count):
         await agent.client.agent(f"child/{number}").start(receiving)

@@ -320,7 +320,9 @@ class MemoryTables:
         self.retention = MemoryRetention(self)
         self.schemas = MemorySchemas(self.branches.line)
         self.erasures = SimpleNamespace(count=0)
-        self.workflows = SimpleNamespace(exist=False, run_with_token=lambda token: None, keys_of=lambda *_: ())
+        self.workflows = SimpleNamespace(
+            exist=False, run_with_token=lambda token: None, keys_of=lambda *_: (), count_rows=lambda *_: 0
+        )
         self.last_log = 0
         self.events: list[Event] = []
         self.teams = MemoryTeams(self.events)

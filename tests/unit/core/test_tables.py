@@ -30,7 +30,7 @@ VERSIONS = {
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
     **dict.fromkeys(["StartRun", "ClaimRuns", "SuspendRun", "EndRun", "CancelRun", "RetryRun", "ResumeRuns"], (7, 7)),
-    **dict.fromkeys(["PassOnCancels", "RemoveEndedRuns", "AddOutput", "SendMessage", "TakeMessage"], (7, 7)),
+    **dict.fromkeys(["PassOnChanges", "RemoveEndedRuns", "AddOutput", "SendMessage", "TakeMessage"], (7, 7)),
     **dict.fromkeys(["SetSchedule", "DeleteSchedule", "FireSchedule"], (7, 7)),
 }
 """The versions that read a command without its optional fields, and with all of them. Others need 1."""

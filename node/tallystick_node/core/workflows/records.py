@@ -227,6 +227,9 @@ class Work(NamedTuple):
 class WorkflowTables(Protocol):
     """The tables of workflows. Before `create`, they are empty."""
 
+    woken: int
+    """How many runs the command has woken because other runs have ended. `end_command` sets it to 0."""
+
     @property
     def exist(self) -> bool:
         """Whether `create` was ever called."""
@@ -302,6 +305,14 @@ class WorkflowTables(Protocol):
 
     def remove_pending_cancel(self, pending: PendingCancel) -> None: ...
 
+    def pending_wakes(self, limit: int) -> Sequence[tuple[str, int]]:
+        """Return the namespaces and numbers of the first runs whose end has yet to wake some of their waiters."""
+        ...
+
+    def save_pending_wake(self, namespace: str, number: int) -> None: ...
+
+    def remove_pending_wake(self, number: int) -> None: ...
+
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         """Return runs that ended before a time, the oldest first."""
         ...
@@ -313,7 +324,11 @@ class WorkflowTables(Protocol):
         ...
 
     def remove_agent(self, target: Target) -> Sequence[int]:
-        """Remove all rows of an agent, and return the numbers of its unended runs."""
+        """Remove all rows of an agent, and return the numbers of its runs that other runs wait for."""
+        ...
+
+    def count_rows(self, target: Target, limit: int) -> int:
+        """Count an agent's runs, output events, messages and schedules. The count stops at `limit`."""
         ...
 
     def keys_of(self, target: Target, limit: int) -> Sequence[str]:
@@ -336,7 +351,9 @@ class WorkflowTables(Protocol):
         """Replace the waits of a run."""
         ...
 
-    def waiting_for(self, namespace: str, wait: Wait) -> Sequence[RunRecord]: ...
+    def waiting_for(self, namespace: str, wait: Wait, limit: int) -> Sequence[RunRecord]:
+        """Return the oldest runs that wait for something."""
+        ...
 
     def add_output(self, number: int, seq: int, event: OutputEvent) -> None: ...
 

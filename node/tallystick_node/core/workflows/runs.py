@@ -19,7 +19,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, payloads
-from tallystick_node.core.idempotency import check_erased_key
+from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
 from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, ReleaseLease
 from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
 from tallystick_node.core.steps import StepResult
@@ -99,7 +99,8 @@ class ClaimRuns:
     """Give a worker up to `limit` runs that are ready, each with its agent's lease. `claim` identifies the request.
 
     `max_recoveries` has one number for each of the `workflows`. `ignores_time`: the node doesn't know cluster time, so
-    no timer fires and no time limit begins.
+    no timer fires and no time limit begins. `is_repeated`: an earlier attempt may still be on its way. Nobody waits for
+    its answer, so the runs that it claimed would be idle until their leases end, and would count a recovery.
     """
 
     time_unix_ms: int
@@ -114,6 +115,7 @@ class ClaimRuns:
     limit: int
     actor: str = ""
     ignores_time: bool = False
+    is_repeated: bool = False
 
     @property
     def until_unix_ms(self) -> int:
@@ -212,8 +214,8 @@ class CancelRun:
 
 
 @dataclass(frozen=True, slots=True)
-class PassOnCancels:
-    """Cancel further children of cancelled runs, which were too many for one command."""
+class PassOnChanges:
+    """Reach the runs that were too many for one command: children of cancelled runs, and waiters of ended ones."""
 
     time_unix_ms: int
 
@@ -325,7 +327,11 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
 def claim(tables: Tables, command: ClaimRuns) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
     work = Work(command.namespace, command.workflows, command.prefix, command.agent)
-    if known := rows.claimed(work, command.holder, command.claim):
+    subject = ("claim", work.namespace, work.prefix, work.agent, command.holder)
+    is_first = is_first_attempt(tables, command.claim, subject)
+    if is_first and command.is_repeated:  # A receipt for each claim would soon push those of other requests out.
+        note_attempt(tables, command.claim, subject)
+    if (known := rows.claimed(work, command.holder, command.claim)) or not is_first:
         for run in known:  # The worker counts the time of its leases from this attempt.
             leases.acquire_lease(tables, AcquireLease(now, run.target, run.holder, command.ttl_ms))
         return Applied(RunsResult(tuple(known), replayed=True))
@@ -411,8 +417,15 @@ def cancel(tables: Tables, command: CancelRun) -> Applied:
     return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced))
 
 
-def pass_on_cancels(tables: Tables, command: PassOnCancels) -> Applied:
-    return Applied(RunsResult(), tuple(_cancel_children(tables, command.time_unix_ms)))
+def pass_on_changes(tables: Tables, command: PassOnChanges) -> Applied:
+    rows, now = tables.workflows, command.time_unix_ms
+    for namespace, number in rows.pending_wakes(limits.RUNS_WOKEN_AT_ONCE):
+        if rows.woken == limits.RUNS_WOKEN_AT_ONCE:
+            break
+        rows.remove_pending_wake(number)
+        if _is_over(tables, namespace, Wait(WaitKind.RUN, str(number))):  # Otherwise it was retried meanwhile.
+            _wake_waiters(tables, namespace, number, now)
+    return Applied(RunsResult(), tuple(_cancel_children(tables, now)))
 
 
 def retry(tables: Tables, command: RetryRun) -> Applied:
@@ -474,7 +487,7 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     for event in applied.events:
         if isinstance(event, DeletedEvent):  # First, since the end of its lease must not recover a deleted run.
             for number in rows.remove_agent(event.target):
-                wake(tables, event.target.namespace, Wait(WaitKind.RUN, str(number)), now)
+                _wake_waiters(tables, event.target.namespace, number, now)
     for event in applied.events:
         if isinstance(event, LeaseEvent) and event.target.branch == MAIN:
             events += _follow_lease(tables, event, now)
@@ -497,10 +510,9 @@ def note_progress(tables: Tables, target: Target) -> None:
 
 
 def wake(tables: Tables, namespace: str, wait: Wait, now: int) -> None:
-    """Make the runs due that wait for something, if that wait is over."""
-    waiting = tables.workflows.waiting_for(namespace, wait)
-    if waiting and _is_over(tables, namespace, wait):
-        for run in waiting:
+    """Make the run due that waits for a message or an answer, if that has come. Only one run can wait for it."""
+    for run in tables.workflows.waiting_for(namespace, wait, 1):
+        if _is_over(tables, namespace, wait):
             _make_due(tables, run, now)
 
 
@@ -641,6 +653,18 @@ def _make_due(tables: Tables, run: RunRecord, now: int) -> None:
     _update_queue(tables, run.target)
 
 
+def _wake_waiters(tables: Tables, namespace: str, number: int, now: int) -> None:
+    """Make the runs due that wait for one that has ended or is gone, as many as this command may still wake."""
+    rows = tables.workflows
+    left = limits.RUNS_WOKEN_AT_ONCE - rows.woken
+    waiting = rows.waiting_for(namespace, Wait(WaitKind.RUN, str(number)), left + 1)
+    for run in waiting[:left]:
+        _make_due(tables, run, now)
+        rows.woken += 1
+    if len(waiting) > left:
+        rows.save_pending_wake(namespace, number)
+
+
 def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
     """Recover the run whose lease has ended. A lease of another client only holds the agent's queue back."""
     run = next(iter(tables.workflows.unended(event.target, 1)), None)
@@ -741,7 +765,7 @@ def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: 
     events = _release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers.
         events += _withdraw_questions(tables, run, now, waits)
-    wake(tables, run.namespace, Wait(WaitKind.RUN, str(run.number)), now)
+    _wake_waiters(tables, run.namespace, run.number, now)
     return events
 
 

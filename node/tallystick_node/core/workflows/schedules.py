@@ -1,6 +1,8 @@
 """Schedules, which start runs by the clock.
 
 Each command brings the next time with it. Nodes may have different tables of time zones, so they cannot compute it.
+A request that sets or deletes a schedule leaves a receipt, which outlives the schedule and its agent. So a delayed
+attempt undoes no later change, and does not create a deleted or erased agent again.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from tallystick.errors import QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, limits
+from tallystick_node.core.idempotency import is_first_attempt, note_attempt
 from tallystick_node.core.types import Applied, Target
 from tallystick_node.core.workflows import runs
 from tallystick_node.core.workflows.records import Schedule, check_agent, check_label, check_value
@@ -32,6 +35,7 @@ class SetSchedule:
     timezone: str
     due_unix_ms: int
     actor: str = ""
+    key: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
@@ -40,6 +44,7 @@ class SetSchedule:
         check_value("arguments", self.arguments)
         checks.check_bytes("timezone", self.timezone.encode(), limits.CRON_BYTES)
         checks.check_actor(self.actor)
+        checks.check_bytes("key", self.key.encode(), limits.RUN_LABEL_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +54,12 @@ class DeleteSchedule:
     time_unix_ms: int
     target: Target
     name: str
+    key: str = ""
 
     def check(self) -> None:
         check_agent(self.target)
         check_label("name", self.name)
+        checks.check_bytes("key", self.key.encode(), limits.RUN_LABEL_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +84,9 @@ class ScheduleResult(NamedTuple):
 
 def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
     rows, target, now = tables.workflows, command.target, command.time_unix_ms
-    before = rows.schedule(target, command.name)
+    before, subject = rows.schedule(target, command.name), ("set schedule", *target, command.name)
+    if not is_first_attempt(tables, command.key, subject):
+        return Applied(ScheduleResult(_changed(before, command, number=0)))
     if before is None and rows.count_schedules(target) >= limits.SCHEDULES:
         raise QuotaExceeded(
             f"agent {target.agent!r} already has {limits.SCHEDULES} schedules, the maximum",
@@ -86,12 +95,20 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
         )
     runs.check_payloads(tables, target, command.arguments)
     events = runs.create_agent(tables, target, now, command.actor)
+    schedule = _changed(before, command, rows.next_number() if before is None else before.number)
+    rows.save_schedule(schedule)
+    runs.refer_to_payloads(tables, target, schedule.number, now, command.arguments)
+    note_attempt(tables, command.key, subject)
+    return Applied(ScheduleResult(schedule), tuple(events))
+
+
+def _changed(before: Schedule | None, command: SetSchedule, number: int) -> Schedule:
     # A program that sets its schedule at each start must not lose a time that passed while it was down.
     keeps_time = before is not None and (before.cron, before.timezone) == (command.cron, command.timezone)
-    schedule = Schedule(
-        number=rows.next_number() if before is None else before.number,
-        namespace=target.namespace,
-        agent=target.agent,
+    return Schedule(
+        number=number,
+        namespace=command.target.namespace,
+        agent=command.target.agent,
         name=command.name,
         workflow=command.workflow,
         arguments=command.arguments,
@@ -101,12 +118,13 @@ def set_schedule(tables: Tables, command: SetSchedule) -> Applied:
         due_unix_ms=before.due_unix_ms if before is not None and keeps_time else command.due_unix_ms,
         last_run=0 if before is None else before.last_run,
     )
-    rows.save_schedule(schedule)
-    runs.refer_to_payloads(tables, target, schedule.number, now, command.arguments)
-    return Applied(ScheduleResult(schedule), tuple(events))
 
 
 def delete(tables: Tables, command: DeleteSchedule) -> Applied:
+    subject = ("delete schedule", *command.target, command.name)
+    if not is_first_attempt(tables, command.key, subject):
+        return Applied(ScheduleResult(None))
+    note_attempt(tables, command.key, subject)
     schedule = tables.workflows.schedule(command.target, command.name)
     if schedule is not None:
         runs.refer_to_payloads(tables, command.target, schedule.number, command.time_unix_ms)

@@ -94,6 +94,7 @@ WORKFLOW_TABLES: Final = (
     """CREATE TABLE pending_cancels (
         parent INTEGER PRIMARY KEY, why INTEGER NOT NULL, is_forced INTEGER NOT NULL,
         after_number INTEGER NOT NULL, upto_number INTEGER NOT NULL, sum INTEGER NOT NULL) STRICT""",
+    "CREATE TABLE pending_wakes (number INTEGER PRIMARY KEY, namespace TEXT NOT NULL, sum INTEGER NOT NULL) STRICT",
     """CREATE TABLE payload_releases (
         namespace TEXT NOT NULL, time_unix_ms INTEGER NOT NULL, agent TEXT NOT NULL, sum INTEGER NOT NULL,
         PRIMARY KEY (namespace, time_unix_ms, agent)) STRICT, WITHOUT ROWID""",
@@ -153,7 +154,8 @@ class SqlWorkflowTables:
         flush: writes buffered rows to the database.
 
     Attributes:
-        may_have_pending_cancels: saves a query after most changes. Whoever finds that there are none clears it.
+        may_have_pending: whether cancels or wake-ups may be pending. It saves two queries after most changes, and
+            whoever finds that there are none clears it.
     """
 
     def __init__(self, sql: SqliteConnection, flush: Callable[[], None]) -> None:
@@ -163,13 +165,15 @@ class SqlWorkflowTables:
         self._changes: list[bytes] = []
         self._decoded: dict[Row, RunRecord] = {}
         self._changed_agents: dict[Target, None] | None = {}
-        self.exist = self.may_have_pending_cancels = False
+        self.exist = self.may_have_pending = False
+        self.woken = 0
 
     def reset(self) -> None:
         """Load what is kept in memory from the database."""
-        self.exist = self.may_have_pending_cancels = self._sql.format >= WORKFLOWS_FORMAT
+        self.exist = self.may_have_pending = self._sql.format >= WORKFLOWS_FORMAT
         rows = self._select("workflows", "")
         self._counters = _Counters(*rows[0][1:]) if rows else _Counters()
+        self.woken = 0
         self._changes.clear()
 
     def create(self) -> None:
@@ -205,6 +209,7 @@ class SqlWorkflowTables:
         self._put("workflows", (1, *self._counters))
         hash_ = hashlib.sha256(b"".join(self._changes)).digest()
         self._changes.clear()
+        self.woken = 0
         return hash_
 
     def take_changed_agents(self) -> Sequence[Target] | None:
@@ -301,10 +306,25 @@ class SqlWorkflowTables:
 
     def save_pending_cancel(self, pending: PendingCancel) -> None:
         self._put("pending_cancels", [int(each) for each in pending])
-        self.may_have_pending_cancels = True
+        self.may_have_pending = True
 
     def remove_pending_cancel(self, pending: PendingCancel) -> None:
         self._delete("pending_cancels", "parent = ?", pending.parent)
+
+    def pending_wakes(self, limit: int) -> Sequence[tuple[str, int]]:
+        rows = self._select("pending_wakes", "ORDER BY number LIMIT ?", limit)
+        return [(namespace, number) for number, namespace in rows]
+
+    def save_pending_wake(self, namespace: str, number: int) -> None:
+        self._put("pending_wakes", (number, namespace))
+        self.may_have_pending = True
+
+    def remove_pending_wake(self, number: int) -> None:
+        self._delete("pending_wakes", "number = ?", number)
+
+    def has_pending(self) -> bool:
+        """Return whether a cancel or an end has yet to reach some runs."""
+        return bool(self.first_pending_cancel() or self.pending_wakes(1))
 
     def ended(self, before_unix_ms: int, limit: int, *, with_output: bool = False) -> Sequence[RunRecord]:
         which = "runs_ended_with_output WHERE output_bytes > 0 AND" if with_output else "runs_ended WHERE"
@@ -350,13 +370,28 @@ class SqlWorkflowTables:
         names = target[:2]
         if not any(self._number(f"SELECT 1 FROM {table} WHERE {_AGENT} LIMIT 1", *names) for table in _OF_AGENTS):
             return ()
-        unended = [run.number for run in self.unended(target, MAX_INTEGER)]
+        waits = f"run_waits WHERE namespace = runs.namespace AND kind = {WaitKind.RUN} AND name = CAST(number AS TEXT)"
+        query = f"SELECT number FROM runs {_IN_QUEUE} AND EXISTS (SELECT 1 FROM {waits}) ORDER BY number"
+        awaited = [row[0] for row in self._sql.rows(query, names)]
         for table in _OF_RUNS:
             self._delete(table, f"run IN (SELECT number FROM runs WHERE {_AGENT})", *names)
         for table in _OF_AGENTS:
             self._delete(table, _AGENT, *names)
         self._note(target)
-        return unended
+        return awaited
+
+    def count_rows(self, target: Target, limit: int) -> int:
+        tables = [
+            *(f"{table} WHERE {_AGENT}" for table in _OF_AGENTS),
+            f"runs CROSS JOIN run_output ON run = number WHERE {_AGENT}",
+        ]
+        count = 0
+        for table in tables:
+            if count < limit:
+                count += self._number(
+                    f"SELECT count(*) FROM (SELECT 1 FROM {table} LIMIT ?)", *target[:2], limit - count
+                )
+        return count
 
     def keys_of(self, target: Target, limit: int) -> Sequence[str]:
         runs = self._runs(f"INDEXED BY runs_by_agent WHERE {_AGENT} ORDER BY number DESC LIMIT ?", *target[:2], limit)
@@ -388,9 +423,9 @@ class SqlWorkflowTables:
         for kind, name in waits:
             self._put("run_waits", (run.number, int(kind), name, run.namespace))
 
-    def waiting_for(self, namespace: str, wait: Wait) -> Sequence[RunRecord]:
-        numbers = "SELECT run FROM run_waits WHERE namespace = ? AND kind = ? AND name = ?"
-        return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", namespace, int(wait.kind), wait.name)
+    def waiting_for(self, namespace: str, wait: Wait, limit: int) -> Sequence[RunRecord]:
+        numbers = "SELECT run FROM run_waits WHERE namespace = ? AND kind = ? AND name = ? ORDER BY run LIMIT ?"
+        return self._runs(f"WHERE number IN ({numbers}) ORDER BY number", namespace, int(wait.kind), wait.name, limit)
 
     # Output.
 
@@ -579,7 +614,7 @@ def check_workflows(sql: SqliteConnection) -> None:
     """Raise DatabaseDamagedError if a row of workflows is damaged, or lacks the row that it belongs to."""
     if sql.format < WORKFLOWS_FORMAT:
         return
-    for table in ("workflows", "pending_cancels", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
+    for table in ("workflows", "pending_cancels", "pending_wakes", "payload_releases", *_OF_AGENTS, *_OF_RUNS):
         with closing(sql.each(f"SELECT * FROM {table}")) as rows:
             for row in rows:
                 _checked(sql, table, row)

@@ -12,6 +12,8 @@ from tallystick import Invalid, Reason
 from tallystick._model.digests import digest_of
 from tallystick._model.listings import QUESTIONS
 from tallystick_node.core import limits
+from tallystick_node.core.agent_deletions import DeleteAgents
+from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease
 from tallystick_node.core.types import Refusal
 from tallystick_node.core.workflows import inbox, output, runs, schedules
@@ -103,7 +105,7 @@ def test_the_format_changes_only_with_the_first_row(store):
             inbox.SendMessage(NOW, target(), "k", missing),
             claim(),
             runs.CancelRun(NOW, target(), "r"),
-            runs.PassOnCancels(NOW),
+            runs.PassOnChanges(NOW),
             runs.ResumeRuns(NOW),
             runs.RemoveEndedRuns(NOW, NOW, NOW),
             schedules.DeleteSchedule(NOW, target(), "s"),
@@ -210,6 +212,56 @@ def test_repeated_requests_of_a_worker_change_nothing(store):
     store.do(end(again))
     following = store.claim()
     assert store.do(end(again)).replayed and store.now(following).status is RunStatus.RUNNING
+
+
+@pytest.mark.parametrize("had_work", [False, True])
+def test_a_claim_that_arrives_after_its_repetition_takes_no_run(store, had_work):
+    store.start("first", at_unix_ms=0 if had_work else LATER)
+    repeated = replace(claim(), is_repeated=True)
+    claimed = store.do(repeated).runs
+    assert len(claimed) == had_work and store.do(repeated).runs == claimed
+    store.all([*map(end, claimed), start("new")])
+    assert [each.runs for each in store.all([claim(), repeated])] == [(), ()]
+    assert [run.agent for run in store.do(replace(claim(), holder="another")).runs] == ["new"]
+
+
+@pytest.mark.parametrize("removal", [delete_agent("a"), EraseAgent(NOW, target(), "q/", keeps_keys=True)])
+def test_no_delayed_request_of_a_worker_or_schedule_brings_an_agent_back(store, removal):
+    setting, taking = replace(schedule("a", NOW), key="k"), replace(claim(), is_repeated=True)
+    message = store.all([setting, start(), inbox.SendMessage(NOW, target(), "k", b"1")])[-1].message
+    (run,) = store.do(taking).runs
+    assert not isinstance(store.do(replace(removal, epoch=run.epoch)), Refusal)
+    position = store.database.position
+    assert store.do(setting).schedule.name == "s"
+    store.all(
+        [
+            taking,
+            emit(run, OutputEvent(OutputKind.VALUE, "s", 1, b"1")),
+            take(target(), run.epoch, message, "s"),
+            take(target(), 0, message, "s"),
+            runs.SuspendRun(NOW, run.target, run.number, run.epoch),
+            end(run),
+            runs.CancelRun(NOW, target(), "r"),
+            runs.RetryRun(NOW, target(), "r", 0),
+            schedules.FireSchedule(NOW, target(), "s", NOW, LATER),
+        ]
+    )
+    assert (store.database.position, store.rows.count_rows(target(), 9)) == (position, 0)
+    store.do(replace(setting, key="new"))
+    assert store.rows.schedule(target(), "s") is not None
+
+
+def test_a_delayed_change_of_a_schedule_undoes_no_later_one(store):
+    changes = [
+        schedules.DeleteSchedule(NOW, target(), "s", "0"),
+        replace(schedule("a", LATER), key="1"),
+        schedules.DeleteSchedule(NOW, target(), "s", "2"),
+        replace(schedule("a", LATER), cron="@hourly", key="3"),
+    ]
+    for count, cron in enumerate([None, "@daily", None, "@hourly"]):
+        for attempt in (changes[count], *changes[:count]):
+            store.do(attempt)
+            assert getattr(store.rows.schedule(target(), "s"), "cron", None) == cron
 
 
 @pytest.mark.parametrize("work", [("other", "", ""), ("demo", "b", ""), ("demo", "", "a")])
@@ -325,9 +377,48 @@ def test_a_cancel_reaches_many_children_in_several_commands(store, monkeypatch):
     cleanup, cancelled = store.start("cleanup", parent=parent.number), []
     for _ in range(3):
         cancelled.append(sum(store.now(run).status is RunStatus.CANCELLED for run in family))
-        store.do(runs.PassOnCancels(NOW))
+        store.do(runs.PassOnChanges(NOW))
     assert (cancelled, store.rows.first_pending_cancel()) == ([3, 6, 8], None)
     assert (store.now(parent).cancel, store.now(cleanup).cancel) == (Cancel.REQUESTED, Cancel.NONE)
+
+
+def waiters_of(store, awaited, count):
+    waiters = []
+    for number in range(count):
+        run = store.claim(store.start(f"waiter/{awaited.number}/{number}").agent)
+        waiters += store.do(runs.SuspendRun(NOW, run.target, run.number, run.epoch, runs=(awaited.number,))).runs
+    return waiters
+
+
+@pytest.mark.parametrize(
+    "ending", [delete_agent("a"), start(run_id="new", if_busy=runs.IfBusy.INTERRUPT)], ids=["deleted", "ended"]
+)
+def test_the_waiters_of_runs_are_woken_in_several_commands(store, monkeypatch, ending):
+    monkeypatch.setattr(limits, "RUNS_WOKEN_AT_ONCE", 3)
+    waiters, woken = [*waiters_of(store, store.start(), 4), *waiters_of(store, store.start(run_id="next"), 4)], []
+    for command in (ending, runs.PassOnChanges(NOW), runs.PassOnChanges(NOW)):
+        store.do(command)
+        woken.append((sum(store.now(run).status is RunStatus.QUEUED for run in waiters), store.rows.has_pending()))
+    assert woken == [(3, True), (6, True), (8, False)]
+
+
+def test_waiters_that_an_end_has_not_reached_wait_for_the_retry(store, monkeypatch):
+    monkeypatch.setattr(limits, "RUNS_WOKEN_AT_ONCE", 1)
+    _, last = waiters_of(store, store.start(), 2)
+    store.all([end(store.claim(), RunStatus.FAILED), runs.RetryRun(NOW, target(), "r", 0), runs.PassOnChanges(NOW)])
+    assert (store.now(last).status, store.rows.has_pending()) == (RunStatus.WAITING, False)
+    store.do(end(store.claim()))
+    assert store.now(last).status is RunStatus.QUEUED
+
+
+@pytest.mark.parametrize(("limit", "deleted"), [(5, 1), (6, 2), (12, 3)])
+def test_the_rows_of_workflows_count_in_the_limit_of_a_deletion(store, monkeypatch, limit, deleted):
+    monkeypatch.setattr(limits, "DELETED_MUTATIONS", limit)
+    for agent in ("t/a", "t/b", "t/c"):  # Each has a mutation and five rows.
+        store.all([start(agent), schedule(agent, LATER), inbox.SendMessage(NOW, target(agent), "k", b"1")])
+        run = store.claim(agent)
+        store.all([emit(run, *[OutputEvent(OutputKind.VALUE, "s", 1, b"1")] * 2), end(run)])
+    assert len(store.do(DeleteAgents(NOW, "demo", prefixes=("t/",), is_batch=True)).deleted) == deleted
 
 
 def test_a_circle_is_found_behind_waits_that_have_none(store):
