@@ -296,6 +296,7 @@ async def schedule(
         request = workflow_pb2.SetScheduleRequest(
             agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
         )
+        request.key = store.calls.runtime.new_key()
         return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
 
     stored = await recorded("agent.schedule", [ref.agent, name, workflow, arguments, cron, timezone], write)
@@ -307,6 +308,7 @@ async def unschedule(store: WorkflowStore, ref: common_pb2.AgentRef, name: str) 
     check_text(name=name)
 
     async def write(_key: str) -> None:
-        await store.write(lambda stub: stub.DeleteSchedule, workflow_pb2.DeleteScheduleRequest(agent=ref, name=name))
+        request = workflow_pb2.DeleteScheduleRequest(agent=ref, name=name, key=store.calls.runtime.new_key())
+        await store.write(lambda stub: stub.DeleteSchedule, request)
 
     await recorded("agent.unschedule", [ref.agent, name], write)

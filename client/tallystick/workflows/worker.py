@@ -8,7 +8,7 @@ import math
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
@@ -28,6 +28,11 @@ from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import RunStatus
 from tallystick.workflows.workflow_agent import WorkflowAgent
+
+if TYPE_CHECKING:
+    from grpc.aio import UnaryUnaryMultiCallable
+
+    from tallystick.v1.workflow_pb2_grpc import WorkflowServiceAsyncStub as Stub
 
 CONCURRENCY: Final = 10
 """Default number of runs that a worker executes at the same time."""
@@ -207,8 +212,16 @@ class Worker:
         self._has_work, sent_s = False, self._calls.runtime.clock()
         # A claim without an answer is sent again, or its runs would wait for their leases and count a recovery.
         is_repeated, request = self._unanswered is not None, self._unanswered or self._claim_request(limit)
-        self._unanswered = request
-        claimed = (await self._store.write(lambda stub: stub.ClaimRuns, request)).runs
+        self._unanswered, was_sent = request, is_repeated
+
+        def attempt(
+            stub: Stub,
+        ) -> UnaryUnaryMultiCallable[workflow_pb2.ClaimRunsRequest, workflow_pb2.ClaimRunsResponse]:
+            nonlocal was_sent
+            request.is_repeated, was_sent = was_sent, True  # So an earlier attempt that arrives later claims nothing.
+            return stub.ClaimRuns
+
+        claimed = (await self._store.write(attempt, request)).runs
         self._unanswered = None
         self._has_work |= is_repeated or len(claimed) == limit
         for run in claimed:

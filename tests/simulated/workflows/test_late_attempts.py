@@ -1,0 +1,62 @@
+"""An attempt of a request that arrives after its retry was answered changes nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+import tallystick
+from tallystick import Unavailable
+from tallystick._rpc.calls import AttemptError, Failure
+from tests.simulated.workflows.harness import simulated
+
+
+@tallystick.workflow(max_recoveries=0)
+async def greet(agent):
+    return "hello"
+
+
+def delay_first(client, monkeypatch, is_chosen):
+    """Let the first attempt of the first chosen request fail. Return a function that delivers it after all."""
+    once, delayed = client._calls.once, []
+
+    async def attempt(endpoint, method, request, **options):
+        if delayed or not is_chosen(type(request).__name__, request):
+            return await once(endpoint, method, request, **options)
+        await client._calls.ready(endpoint, 5)
+        delayed.extend([method(endpoint), type(request).FromString(request.SerializeToString())])
+        raise AttemptError(Failure(Unavailable("no answer")))
+
+    monkeypatch.setattr(client._calls, "once", attempt)
+    return lambda: delayed[0](delayed[1], timeout=5)
+
+
+@pytest.mark.parametrize("removal", ["unschedule", "delete", "erase"])
+@simulated()
+async def test_a_delayed_schedule_does_not_come_back(cluster, client, monkeypatch, removal):
+    agent = client.agent("a")
+    deliver = delay_first(client, monkeypatch, lambda name, _: name == "SetScheduleRequest")
+    await agent.schedule("daily", greet, cron="@daily")
+    await (agent.unschedule("daily") if removal == "unschedule" else getattr(agent, removal)())
+    await deliver()
+    assert [each async for each in client.schedules()] == []
+    assert len([each async for each in client.agents()]) == (removal == "unschedule")
+
+
+@simulated()
+async def test_a_delayed_unschedule_keeps_a_later_schedule(cluster, client, monkeypatch):
+    agent = client.agent("a")
+    deliver = delay_first(client, monkeypatch, lambda name, _: name == "DeleteScheduleRequest")
+    await agent.unschedule("daily")
+    await agent.schedule("daily", greet, cron="@daily")
+    await deliver()
+    assert [each.name async for each in client.schedules()] == ["daily"]
+
+
+@simulated()
+async def test_a_delayed_claim_costs_no_run_a_recovery(cluster, client, monkeypatch):
+    deliver = delay_first(client, monkeypatch, lambda name, request: name == "ClaimRunsRequest" and request.limit)
+    assert await client.agent("first").run(greet) == "hello"
+    run = await client.agent("first").start(greet)
+    await deliver()
+    async with client.worker(greet):
+        assert await run.result(timeout_s=1) == "hello"
