@@ -154,6 +154,37 @@ def test_payloads_stay_as_long_as_their_run_and_output_goes_first():
     play(scenario, runs_kept_s=60, run_output_kept_s=20)
 
 
+@tallystick.workflow
+async def drawing(agent):
+    async def draw():
+        await tallystick.emit({"picture": await agent.client.payloads.put(SECRET.encode())})
+
+    await agent.step("draw", draw)
+
+
+def test_a_payload_stays_as_long_as_the_output_that_refers_to_it():
+    async def scenario(cluster, client):
+        await client.agent("a").run(drawing)
+        await retain(client, client.agent("a"))
+        await cluster.sleep(3 * GRACE_S)
+        assert len(await payload_ids(client)) == 1
+        await cluster.sleep(6 * GRACE_S)
+        assert await payload_ids(client) == set()
+
+    play(scenario, nodes=1, run_output_kept_s=4 * GRACE_S)
+
+
+@pytest.mark.parametrize("output_kept_s", [5, 3600], ids=["removed", "kept"])
+def test_an_erasure_removes_the_payloads_of_output(output_kept_s):
+    async def scenario(cluster, client):
+        await client.agent("a").run(drawing)
+        await cluster.sleep(10)
+        await client.agent("a").erase()
+        assert (nodes_with(cluster), await payload_ids(client)) == ([], set())
+
+    play_without_collection(scenario, nodes=1, run_output_kept_s=output_kept_s)
+
+
 async def retain(client, agent, archive=None):
     """Append twice, and remove all earlier mutations that nothing holds."""
     for _ in range(2):

@@ -21,7 +21,7 @@ from tallystick_node.core.workflows.records import (
     check_numbers,
     check_value,
 )
-from tallystick_node.core.workflows.runs import RunsResult, running_run
+from tallystick_node.core.workflows.runs import RunsResult, keep_payloads_of_output, running_run
 
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Tables
@@ -68,6 +68,7 @@ def add(tables: Tables, command: AddOutput) -> Applied:
         if size_bytes <= 2 * limits.RUN_OUTPUT_BYTES:
             seq, size_bytes = seq + 1, size_bytes + len(event.value) + limits.OUTPUT_EVENT_OVERHEAD_BYTES
             rows.add_output(run.number, seq, event)
+            keep_payloads_of_output(tables, run, command.time_unix_ms, event.value)
     run = run._replace(outputs=seq, output_bytes=size_bytes, batch=command.batch)
     rows.save_run(run)
     if used:

@@ -23,7 +23,7 @@ from tallystick_node.core.idempotency import check_erased_key, is_first_attempt,
 from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, ReleaseLease
 from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
 from tallystick_node.core.steps import StepResult
-from tallystick_node.core.types import MAIN, Applied, Target
+from tallystick_node.core.types import MAIN, Applied, LogRecord, Target
 from tallystick_node.core.workflows.records import (
     NEVER,
     Cancel,
@@ -51,6 +51,8 @@ _ANSWERED_SEQ: Final = 2
 """The log of a question has the question, and then the answer."""
 _REFERENCES_SEQ: Final = 2**62
 """A row refers to payloads at this seq of its agent's log, plus its number. No compaction reaches that far."""
+_OF_OUTPUT: Final = 2**61
+"""The output of a run refers to payloads this much further, since it is removed before the run."""
 
 
 class IfBusy(enum.IntEnum):
@@ -466,11 +468,13 @@ def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
     rows, now, most = tables.workflows, command.time_unix_ms, limits.RUNS_REMOVED_AT_ONCE
     events: list[Event] = []
     for run in _removable(rows.ended(command.output_before_unix_ms, most, with_output=True)):
+        refer_to_payloads(tables, run.target, _OF_OUTPUT + run.number, now)
         rows.remove_output(run.number)
         rows.save_run(run._replace(output_bytes=0))
     for run in _removable(rows.ended(command.runs_before_unix_ms, most)):
         events += _withdraw_questions(tables, run, now)
-        refer_to_payloads(tables, run.target, run.number, now)
+        for number in (run.number, _OF_OUTPUT + run.number):
+            refer_to_payloads(tables, run.target, number, now)
         rows.remove_run(run)
     for message in rows.taken(command.runs_before_unix_ms, most):
         refer_to_payloads(tables, Target(message.namespace, message.agent), message.number, now)
@@ -563,11 +567,21 @@ def check_payloads(tables: Tables, target: Target, text: bytes) -> None:
 def refer_to_payloads(tables: Tables, target: Target, number: int, now: int, *texts: bytes) -> None:
     """Keep exactly the payloads that the texts of a row refer to."""
     log, ids = checks.find_log(tables, target), payloads.find_payload_ids(*texts)
-    payloads.add_references(tables, target.namespace, log.number, _REFERENCES_SEQ + number, ids)
-    if ids and now > log.time_unix_ms:  # An erasure takes what was uploaded after the last write for someone else's.
-        tables.save_record(log._replace(time_unix_ms=now))
+    _add_references(tables, log, number, now, ids)
     if payloads.remove_references_at(tables, log, _REFERENCES_SEQ + number, ids, now):
         tables.workflows.add_release(target, now)
+
+
+def keep_payloads_of_output(tables: Tables, run: RunRecord, now: int, *texts: bytes) -> None:
+    """Keep the payloads that new output refers to, until the run's output is removed."""
+    if ids := payloads.find_payload_ids(*texts):
+        _add_references(tables, checks.find_log(tables, run.target), _OF_OUTPUT + run.number, now, ids)
+
+
+def _add_references(tables: Tables, log: LogRecord, number: int, now: int, ids: Sequence[bytes]) -> None:
+    payloads.add_references(tables, log.target.namespace, log.number, _REFERENCES_SEQ + number, ids)
+    if ids and now > log.time_unix_ms:  # An erasure takes what was uploaded after the last write for someone else's.
+        tables.save_record(log._replace(time_unix_ms=now))
 
 
 def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied | None:

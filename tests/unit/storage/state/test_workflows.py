@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from contextlib import closing
 from dataclasses import replace
@@ -11,7 +12,7 @@ import pytest
 from tallystick import Invalid, Reason
 from tallystick._model.digests import digest_of
 from tallystick._model.listings import QUESTIONS
-from tallystick_node.core import limits
+from tallystick_node.core import limits, payloads
 from tallystick_node.core.agent_deletions import DeleteAgents
 from tallystick_node.core.erasures import EraseAgent
 from tallystick_node.core.leases import AcquireLease, ExpireLease
@@ -463,6 +464,16 @@ def test_one_command_removes_a_limited_amount_of_output(store, monkeypatch):
     assert [run.agent for run in store.rows.ended(LATER, 10, with_output=True)] == ["c", "d", "e"]
     store.do(runs.RemoveEndedRuns(LATER, LATER, 0))
     assert [run.agent for run in store.rows.ended(LATER, 10)] == ["e"]
+
+
+def test_a_run_that_is_removed_before_its_output_releases_the_payloads_of_that(store):
+    manifest = payloads.manifest_of([payloads.ChunkRef(hashlib.sha256(b"x").digest(), 1)])
+    store.all([payloads.PutChunks(NOW, "demo", (b"x",)), payloads.PutPayload(NOW, "demo", manifest), start()])
+    run, wanted = store.claim(), payloads.payload_id(manifest)
+    event = OutputEvent(OutputKind.VALUE, "s", 1, b'{"$payload":"%b"}' % wanted.hex().encode())
+    for commands, count in [([emit(run, event, event), end(run)], 1), ([runs.RemoveEndedRuns(LATER, LATER, 0)], 0)]:
+        store.all(commands)
+        assert store.database._tables.payloads.payload("demo", wanted).references == count
 
 
 def test_a_claim_gets_the_oldest_ready_runs_of_its_agents(store):
