@@ -7,7 +7,8 @@ import json
 
 import pytest
 
-from tallystick import NotFound, connect, ops
+from tallystick import NotFound, connect, emit, ops, workflow
+from tallystick.secrets import FolderKeys
 from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.encryption import run
 from tests.cluster.harness.erase import KINDS, plant
@@ -85,3 +86,27 @@ async def test_a_store_in_a_folder_and_its_leftovers(tmp_path):
         again = await erase("person", "-e", store, "--namespace=demo", "--yes")
         assert (again.returncode, f"damaged database {damaged}" in again.stdout) == (1, True), again
         assert (await client.agent("other").read()).state == {"n": 1}
+
+
+@workflow
+async def shouting(agent, sealed):
+    async def shout():
+        secrets = agent.client.secrets
+        loud = await secrets.seal((await secrets.unseal(sealed)).upper(), subject="ann")
+        await emit(loud)
+        return loud
+
+    return [await agent.step("shout", shout), await agent.receive()]
+
+
+async def test_the_erasure_of_a_subject_makes_its_values_in_runs_unreadable(tmp_path):
+    secret, store = new_secret(), tmp_path / "store"
+    async with connect(store, secrets=[FolderKeys(tmp_path / "keys")]) as client, client.worker(shouting):
+        agent, sealed = client.agent("a"), await client.secrets.seal(secret, subject="ann")
+        await agent.send(sealed)
+        run = await agent.start(shouting, sealed)
+        stored = [*await run.result(), *[event.value async for event in run.output() if event.kind == "value"]]
+        assert await client.secrets.unseal(stored) == [secret.upper(), secret, secret.upper()]
+        await client.secrets.erase_subject("ann")
+        assert await client.secrets.unseal(await run.result(), mark_erased=True) == [{"$erased": True}] * 2
+        assert files_with(secret, store) == files_with(secret.upper(), store) == []

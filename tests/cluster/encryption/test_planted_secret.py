@@ -10,8 +10,9 @@ from contextlib import closing
 
 import pytest
 
-from tallystick import RetentionPolicy, TallystickError, ops
+from tallystick import RetentionPolicy, TallystickError, emit, ops, workflow
 from tallystick._encryption.keys import parse_key
+from tallystick.runs.large_results import INLINE_BYTES
 from tallystick.testing.ports import FreeAddresses
 from tallystick.testing.wait import eventually
 from tallystick_node.storage.encryption.folder import find_keyring
@@ -21,8 +22,23 @@ from tests.cluster.harness.members import CHANGE_S
 from tests.cluster.harness.planted import contains, contents, files_with, new_secret
 from tests.cluster.harness.snapshots import SMALL_JOURNAL, grow, says_again
 
-STORED = ("state", "event", "checkpoint", "step", "payload", "context")
+OF_RUNS = ("arguments", "large-arguments", "result", "output", "message", "schedule")
+STORED = ("state", "event", "checkpoint", "step", "payload", "context", *OF_RUNS)
 SECRETS = {way: new_secret(way) for way in (*STORED, "presence", "refused")}
+
+
+@workflow
+async def reply(agent, text):
+    await emit(SECRETS["output"])
+    return SECRETS["result"]
+
+
+async def plant_in_runs(client):
+    agent = client.agent("with-runs")
+    await agent.send(SECRETS["message"])
+    await agent.schedule("yearly", reply, SECRETS["schedule"], cron="@yearly")
+    for text in (SECRETS["arguments"], SECRETS["large-arguments"] + " " * INLINE_BYTES):
+        assert await agent.run(reply, text) == SECRETS["result"]
 
 
 async def plant(cluster, client, connection):
@@ -37,6 +53,7 @@ async def plant(cluster, client, connection):
         return SECRETS["step"]
 
     await agent.step("fetch", effect)
+    await plant_in_runs(client)
     async with client.context("plan") as plan, client.context("plan") as watcher:
         plan.presence.set({"doing": SECRETS["presence"]})
         plan.map("m")["secret"] = SECRETS["context"]
@@ -62,6 +79,9 @@ async def errors(cluster, client, token):
             lambda: agent.append(ops.set("/secret/below", secret)),
             lambda: agent.append(ops.append("/secret", secret)),
             lambda: agent.checkpoint("first", metadata={"text": secret}),
+            lambda: agent.start(reply, secret, at=3600, id="\n"),
+            lambda: agent.schedule("never", reply, secret, cron="never"),
+            lambda: stranger.agent("x").send(secret),
             lambda: stranger.agent("x").append(ops.set("/other", secret)),
         ):
             with pytest.raises(TallystickError) as refused:
