@@ -6,6 +6,7 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.execution import Execution
 from tallystick.workflows.output import Output
 from tallystick_node.core import leases
+from tallystick_node.core.types import Target
 from tallystick_node.core.workflows import runs
 from tallystick_node.core.workflows.records import RunStatus, WaitKind
 from tallystick_node.storage.state import workflows as stored
@@ -17,6 +18,7 @@ from tests.seeds.seed import Plan
 _run = run_plan(lambda seed: Plan(seed, nodes=1, seconds=8.0, kinds=(), basic=True, workflows=True))
 _Rows = stored.SqlWorkflowTables
 _save_run, _save_message, _add, _wake = _Rows.save_run, _Rows.save_message, Output.add, runs.wake
+_save_schedule = _Rows.save_schedule
 
 
 def _run_cancelled(seed: int) -> str | None:
@@ -60,6 +62,16 @@ def _forget_key(rows, message):
     _save_message(rows, message._replace(key=f"{message.number}"))
 
 
+def _save_schedule_as_due(rows, schedule):
+    """A schedule that is set again is due at once, and so fires at each start of its program."""
+    is_set_again = rows.schedule(Target(schedule.namespace, schedule.agent), schedule.name) == schedule
+    _save_schedule(rows, schedule._replace(due_unix_ms=1) if is_set_again else schedule)
+
+
+def _save_schedule_without_next_time(rows, schedule):
+    _save_schedule(rows, schedule._replace(due_unix_ms=2**42) if schedule.last_run else schedule)
+
+
 async def _at_once(*_):
     pass
 
@@ -81,5 +93,17 @@ GUARDS = (
     Guard("workflow-lost-timer", replaced(_Rows, "save_run", _save_without_timer), _run, ("workflow progress",)),
     Guard("workflow-early-start", replaced(_Rows, "save_run", _save_without_delay), _run, ("workflow timers",)),
     Guard("workflow-early-sleep", replaced(Execution, "_sleep_until", _at_once), _run, ("workflow timers",)),
+    Guard(
+        "workflow-schedule-once",
+        replaced(_Rows, "save_schedule", _save_schedule_as_due),
+        _run,
+        ("workflow timers: workflow timers: the schedule",),
+    ),
+    Guard(
+        "workflow-lost-schedule",
+        replaced(_Rows, "save_schedule", _save_schedule_without_next_time),
+        _run,
+        ("workflow progress: workflow progress: the schedule",),
+    ),
     Guard("workflow-reset", replaced(Output, "add", _add_no_reset), _run, ("workflow output",), seeds=(5, 3)),
 )
