@@ -64,14 +64,13 @@ class TextFormatter(logging.Formatter):
 def _is_worth_logging(record: logging.LogRecord) -> bool:
     """Leave out gRPC's error about an answer that it could not send, except at the level debug.
 
-    gRPC ignores that failure if it already knows that the caller has gone, and logs a traceback if it learns that a
-    moment later. An operation that gRPC refuses to start has another text, and stays in the log as the bug that it is.
+    That happens when the caller's deadline passes just as the node answers. gRPC ignores the failure if it already
+    knows that the call has ended, and otherwise logs a traceback. An answer that is too large gives the same record,
+    but its caller is told. An operation that gRPC refuses to start has another text, and stays in the log.
     """
-    is_unsent = (
-        record.getMessage().startswith("ExecuteBatchError raised in core by servicer method")
-        and record.exc_info is not None
-        and str(record.exc_info[1]).startswith('Failed "execute_batch"')
-    )
+    if not (record.exc_info and record.getMessage().startswith("ExecuteBatchError raised in core by servicer method")):
+        return True
+    is_unsent = str(record.exc_info[1]).startswith('Failed "execute_batch"')
     return not is_unsent or logging.getLogger().isEnabledFor(logging.DEBUG)
 
 
