@@ -66,7 +66,7 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 
     That happens when the caller's deadline passes just as the node answers. gRPC ignores the failure if it already
     knows that the call has ended, and otherwise logs a traceback. An answer that is too large gives the same record,
-    but its caller is told. An operation that gRPC refuses to start has another text, and stays in the log.
+    but its caller gets an error. An operation that gRPC refuses to start has another text, and stays in the log.
     """
     if not (record.exc_info and record.getMessage().startswith("ExecuteBatchError raised in core by servicer method")):
         return True
