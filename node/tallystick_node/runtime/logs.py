@@ -61,6 +61,19 @@ class TextFormatter(logging.Formatter):
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Leave out gRPC's error about an answer that it could not send, except at the level debug.
+
+    That happens when the caller's deadline passes just as the node answers. gRPC ignores the failure if it already
+    knows that the call has ended, and otherwise logs a traceback. An answer that is too large gives the same record,
+    but its caller gets an error. An operation that gRPC refuses to start has another text, and stays in the log.
+    """
+    if not (record.exc_info and record.getMessage().startswith("ExecuteBatchError raised in core by servicer method")):
+        return True
+    is_unsent = str(record.exc_info[1]).startswith('Failed "execute_batch"')
+    return not is_unsent or logging.getLogger().isEnabledFor(logging.DEBUG)
+
+
 def set_up(level: str, log_format: str) -> None:
     """Write all logs to stderr. Called once, by the node's process.
 
@@ -71,3 +84,4 @@ def set_up(level: str, log_format: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)

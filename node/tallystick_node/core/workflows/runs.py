@@ -19,11 +19,11 @@ from tallystick._model.digests import digest_of
 from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, payloads
-from tallystick_node.core.idempotency import check_erased_key
+from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
 from tallystick_node.core.leases import AcquireLease, LeaseChange, LeaseEvent, ReleaseLease
 from tallystick_node.core.logs import DeleteAgent, DeletedEvent, MutationEvent, ensure_log, remove_agent
 from tallystick_node.core.steps import StepResult
-from tallystick_node.core.types import MAIN, Applied, Target
+from tallystick_node.core.types import MAIN, Applied, LogRecord, Target
 from tallystick_node.core.workflows.records import (
     NEVER,
     Cancel,
@@ -51,6 +51,8 @@ _ANSWERED_SEQ: Final = 2
 """The log of a question has the question, and then the answer."""
 _REFERENCES_SEQ: Final = 2**62
 """A row refers to payloads at this seq of its agent's log, plus its number. No compaction reaches that far."""
+_OF_OUTPUT: Final = 2**61
+"""The output of a run refers to payloads this much further, since it is removed before the run."""
 
 
 class IfBusy(enum.IntEnum):
@@ -99,7 +101,8 @@ class ClaimRuns:
     """Give a worker up to `limit` runs that are ready, each with its agent's lease. `claim` identifies the request.
 
     `max_recoveries` has one number for each of the `workflows`. `ignores_time`: the node doesn't know cluster time, so
-    no timer fires and no time limit begins.
+    no timer fires and no time limit begins. `is_repeated`: an earlier attempt may still be on its way. Nobody waits for
+    its answer, so the runs that it claimed would be idle until their leases end, and would count a recovery.
     """
 
     time_unix_ms: int
@@ -114,6 +117,7 @@ class ClaimRuns:
     limit: int
     actor: str = ""
     ignores_time: bool = False
+    is_repeated: bool = False
 
     @property
     def until_unix_ms(self) -> int:
@@ -212,8 +216,8 @@ class CancelRun:
 
 
 @dataclass(frozen=True, slots=True)
-class PassOnCancels:
-    """Cancel further children of cancelled runs, which were too many for one command."""
+class PassOnChanges:
+    """Reach the runs that were too many for one command: children of cancelled runs, and waiters of ended ones."""
 
     time_unix_ms: int
 
@@ -325,7 +329,11 @@ def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
 def claim(tables: Tables, command: ClaimRuns) -> Applied:
     rows, now = tables.workflows, command.time_unix_ms
     work = Work(command.namespace, command.workflows, command.prefix, command.agent)
-    if known := rows.claimed(work, command.holder, command.claim):
+    subject = ("claim", work.namespace, work.prefix, work.agent, command.holder)
+    is_first = is_first_attempt(tables, command.claim, subject)
+    if is_first and command.is_repeated:  # A receipt for each claim would soon push those of other requests out.
+        note_attempt(tables, command.claim, subject)
+    if (known := rows.claimed(work, command.holder, command.claim)) or not is_first:
         for run in known:  # The worker counts the time of its leases from this attempt.
             leases.acquire_lease(tables, AcquireLease(now, run.target, run.holder, command.ttl_ms))
         return Applied(RunsResult(tuple(known), replayed=True))
@@ -411,8 +419,15 @@ def cancel(tables: Tables, command: CancelRun) -> Applied:
     return _result(tables, run, _cancel(tables, [run], why, now, is_forced=command.is_forced))
 
 
-def pass_on_cancels(tables: Tables, command: PassOnCancels) -> Applied:
-    return Applied(RunsResult(), tuple(_cancel_children(tables, command.time_unix_ms)))
+def pass_on_changes(tables: Tables, command: PassOnChanges) -> Applied:
+    rows, now = tables.workflows, command.time_unix_ms
+    for namespace, number in rows.pending_wakes(limits.RUNS_WOKEN_AT_ONCE):
+        if rows.woken == limits.RUNS_WOKEN_AT_ONCE:
+            break
+        rows.remove_pending_wake(number)
+        if _is_over(tables, namespace, Wait(WaitKind.RUN, str(number))):  # Otherwise it was retried meanwhile.
+            _wake_waiters(tables, namespace, number, now)
+    return Applied(RunsResult(), tuple(_cancel_children(tables, now)))
 
 
 def retry(tables: Tables, command: RetryRun) -> Applied:
@@ -453,11 +468,13 @@ def remove_ended(tables: Tables, command: RemoveEndedRuns) -> Applied:
     rows, now, most = tables.workflows, command.time_unix_ms, limits.RUNS_REMOVED_AT_ONCE
     events: list[Event] = []
     for run in _removable(rows.ended(command.output_before_unix_ms, most, with_output=True)):
+        refer_to_payloads(tables, run.target, _OF_OUTPUT + run.number, now)
         rows.remove_output(run.number)
         rows.save_run(run._replace(output_bytes=0))
     for run in _removable(rows.ended(command.runs_before_unix_ms, most)):
         events += _withdraw_questions(tables, run, now)
-        refer_to_payloads(tables, run.target, run.number, now)
+        for number in (run.number, _OF_OUTPUT + run.number):
+            refer_to_payloads(tables, run.target, number, now)
         rows.remove_run(run)
     for message in rows.taken(command.runs_before_unix_ms, most):
         refer_to_payloads(tables, Target(message.namespace, message.agent), message.number, now)
@@ -474,7 +491,7 @@ def follow(tables: Tables, applied: Applied, now: int) -> Applied:
     for event in applied.events:
         if isinstance(event, DeletedEvent):  # First, since the end of its lease must not recover a deleted run.
             for number in rows.remove_agent(event.target):
-                wake(tables, event.target.namespace, Wait(WaitKind.RUN, str(number)), now)
+                _wake_waiters(tables, event.target.namespace, number, now)
     for event in applied.events:
         if isinstance(event, LeaseEvent) and event.target.branch == MAIN:
             events += _follow_lease(tables, event, now)
@@ -497,10 +514,9 @@ def note_progress(tables: Tables, target: Target) -> None:
 
 
 def wake(tables: Tables, namespace: str, wait: Wait, now: int) -> None:
-    """Make the runs due that wait for something, if that wait is over."""
-    waiting = tables.workflows.waiting_for(namespace, wait)
-    if waiting and _is_over(tables, namespace, wait):
-        for run in waiting:
+    """Make the run due that waits for a message or an answer, if that has come. Only one run can wait for it."""
+    for run in tables.workflows.waiting_for(namespace, wait, 1):
+        if _is_over(tables, namespace, wait):
             _make_due(tables, run, now)
 
 
@@ -551,11 +567,21 @@ def check_payloads(tables: Tables, target: Target, text: bytes) -> None:
 def refer_to_payloads(tables: Tables, target: Target, number: int, now: int, *texts: bytes) -> None:
     """Keep exactly the payloads that the texts of a row refer to."""
     log, ids = checks.find_log(tables, target), payloads.find_payload_ids(*texts)
-    payloads.add_references(tables, target.namespace, log.number, _REFERENCES_SEQ + number, ids)
-    if ids and now > log.time_unix_ms:  # An erasure takes what was uploaded after the last write for someone else's.
-        tables.save_record(log._replace(time_unix_ms=now))
+    _add_references(tables, log, number, now, ids)
     if payloads.remove_references_at(tables, log, _REFERENCES_SEQ + number, ids, now):
         tables.workflows.add_release(target, now)
+
+
+def keep_payloads_of_output(tables: Tables, run: RunRecord, now: int, *texts: bytes) -> None:
+    """Keep the payloads that new output refers to, until the run's output is removed."""
+    if ids := payloads.find_payload_ids(*texts):
+        _add_references(tables, checks.find_log(tables, run.target), _OF_OUTPUT + run.number, now, ids)
+
+
+def _add_references(tables: Tables, log: LogRecord, number: int, now: int, ids: Sequence[bytes]) -> None:
+    payloads.add_references(tables, log.target.namespace, log.number, _REFERENCES_SEQ + number, ids)
+    if ids and now > log.time_unix_ms:  # An erasure takes what was uploaded after the last write for someone else's.
+        tables.save_record(log._replace(time_unix_ms=now))
 
 
 def _continue(tables: Tables, command: StartRun, fingerprint: bytes) -> Applied | None:
@@ -639,6 +665,18 @@ def _make_due(tables: Tables, run: RunRecord, now: int) -> None:
     tables.workflows.save_waits(run, ())
     tables.workflows.save_run(run._replace(status=RunStatus.QUEUED, due_unix_ms=now, has_timer=False))
     _update_queue(tables, run.target)
+
+
+def _wake_waiters(tables: Tables, namespace: str, number: int, now: int) -> None:
+    """Make the runs due that wait for one that has ended or is gone, as many as this command may still wake."""
+    rows = tables.workflows
+    left = limits.RUNS_WOKEN_AT_ONCE - rows.woken
+    waiting = rows.waiting_for(namespace, Wait(WaitKind.RUN, str(number)), left + 1)
+    for run in waiting[:left]:
+        _make_due(tables, run, now)
+        rows.woken += 1
+    if len(waiting) > left:
+        rows.save_pending_wake(namespace, number)
 
 
 def _follow_lease(tables: Tables, event: LeaseEvent, now: int) -> list[Event]:
@@ -741,7 +779,7 @@ def _end(tables: Tables, run: RunRecord, status: RunStatus, result: bytes, now: 
     events = _release(tables, run, now, actor)
     if status is not RunStatus.FAILED:  # A retry still needs the answers.
         events += _withdraw_questions(tables, run, now, waits)
-    wake(tables, run.namespace, Wait(WaitKind.RUN, str(run.number)), now)
+    _wake_waiters(tables, run.namespace, run.number, now)
     return events
 
 
