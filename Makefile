@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -113,19 +113,23 @@ bench: setup   ## the figures in docs/reference/measurements.md; WRITE=1 writes 
 	$(BIN)/python -m tests.bench $(BENCH_FLAGS)
 	$(BIN)/python -m tests.bench --contexts $(BENCH_FLAGS)
 
-LANGGRAPH = $$($(BIN)/python -m tests.integrations langgraph --versions newest --install)
-bench-peers: setup   ## in turns with etcd, and with LangGraph's savers; needs etcd-server and postgresql; WRITE=1, QUICK=1, ONLY=writes, SAVERS=pairs-1
-	$(if $(SAVERS),,$(BIN)/python -m tests.bench.peers $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY)))
-	$(if $(ONLY),,$(LANGGRAPH) -m tests.bench.savers $(BENCH_FLAGS) $(if $(SAVERS),--only $(SAVERS)))
-
-savers-table: setup   ## LangGraph's savers under faults, for docs/integrations/savers.md; needs postgresql; WRITE=1
-	$(LANGGRAPH) -m tests.bench.savers.table $(if $(WRITE),--write)
-
 LIBRARIES ?= build/libraries
 $(LIBRARIES)/.installed: pyproject.toml tests/bench/libraries/requirements.txt
 	$(PYTHON) -m venv $(LIBRARIES)
 	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check -e . -r tests/bench/libraries/requirements.txt
 	touch $@
+
+LANGGRAPH = $$($(BIN)/python -m tests.integrations langgraph --versions newest --install)
+bench-peers: setup   ## in turns with etcd, LangGraph's savers and libraries on SQLite; needs etcd-server and postgresql; WRITE=1, QUICK=1, ONLY=writes, SAVERS=pairs-1
+	$(if $(SAVERS),,$(BIN)/python -m tests.bench.peers $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY)))
+	$(if $(ONLY),,$(LANGGRAPH) -m tests.bench.savers $(BENCH_FLAGS) $(if $(SAVERS),--only $(SAVERS)))
+	$(if $(ONLY)$(SAVERS),,$(MAKE) bench-embedded)
+
+bench-embedded: $(LIBRARIES)/.installed   ## the last part of bench-peers: a folder in turns with DBOS and SqliteSaver; WRITE=1, QUICK=1, ONLY=turns
+	$(LIBRARIES)/bin/python -m tests.bench.embedded $(BENCH_FLAGS) $(if $(ONLY),--only $(ONLY))
+
+savers-table: setup   ## LangGraph's savers under faults, for docs/integrations/savers.md; needs postgresql; WRITE=1
+	$(LANGGRAPH) -m tests.bench.savers.table $(if $(WRITE),--write)
 
 bench-libraries: $(LIBRARIES)/.installed   ## one agent with Tallystick, DBOS and LangGraph, killed and continued, in an environment of its own
 	$(LIBRARIES)/bin/python -m tests.bench.libraries

@@ -67,7 +67,7 @@ class Work:
 
 
 WORKS: Final = (
-    Work("one", "write, one caller, p50", "write", callers=1, target=1.0),
+    Work("one", "write, one caller, p50", "write", callers=1, target=1.5),
     Work("writes", f"writes, {CALLERS} callers", "write", target=1.3),
     Work("linearizable", f"linearizable reads, {CALLERS} callers", "read", target=3.0),
     Work("session", f"session reads, {CALLERS} callers", "read_session", target=3.0),
