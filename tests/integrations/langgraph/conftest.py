@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tallystick._rpc.calls import Calls
-from tallystick.integrations.langgraph import TallystickSaver
+from tallystick.integrations.langgraph import TallystickSaver, backlog
 
 
 @pytest.fixture
@@ -31,6 +31,12 @@ async def async_saver(endpoints, namespace):
 def blocking_client(cluster, namespace):
     with cluster.connect(namespace) as client:
         yield client
+
+
+@pytest.fixture
+def no_timer(monkeypatch):
+    """The calls of a run are sent only when somebody needs them, however slow the machine is."""
+    monkeypatch.setattr(backlog, "DELAY_S", 3600)
 
 
 class Requests(list):

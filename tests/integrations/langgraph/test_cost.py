@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 
+import pytest
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.types import Command, interrupt
@@ -12,6 +13,8 @@ from langgraph.types import Command, interrupt
 from tallystick._model.json import encode
 from tallystick.integrations.langgraph import checkpoints, state
 from tests.integrations.langgraph.graphs import chain, chat, delta_state, put, say, thread, values_of
+
+pytestmark = pytest.mark.usefixtures("no_timer")
 
 
 def turn(graph, config=None):
@@ -22,11 +25,11 @@ def messages(count, first=0):
     return [AIMessage("m" * 300, id=str(n)) for n in range(first, first + count)]
 
 
-def test_a_turn_is_one_read_and_one_command_for_each_checkpoint_and_task(saver, new_saver, requests):
+def test_a_turn_is_one_read_and_one_command(saver, new_saver, requests):
     for each in (saver, saver, new_saver()):  # a new thread, a known one, and one of another process
         requests.clear()
         turn(chat(each))
-        assert requests.names == ["ReadRequest"] + ["AppendRequest"] * 5
+        assert requests.names == ["ReadRequest", "AppendRequest"]
 
 
 def test_the_first_checkpoint_is_one_command_like_the_second(saver, requests):
@@ -37,7 +40,8 @@ def test_the_first_checkpoint_is_one_command_like_the_second(saver, requests):
 def test_questions_begin_and_end_without_a_command_of_their_own(saver, requests):
     graph = chain(saver, ask=lambda _: {"log": [interrupt("?")]})
     graph.invoke({"log": []}, thread())
-    assert sorted(requests.names) == ["AppendRequest"] * 3 + ["ReadRequest", "TransactRequest"]
+    assert [name for name in requests.names if name != "AppendRequest"] == ["ReadRequest", "TransactRequest"]
+    assert len(requests) <= 4  # the question may overtake the last checkpoint
     requests.clear()
     graph.invoke(Command(resume=1), thread())
     assert len(requests) == 4  # the read, the answer, the node's writes, the checkpoint

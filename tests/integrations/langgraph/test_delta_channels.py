@@ -138,7 +138,7 @@ def test_a_saver_that_may_not_delete_makes_a_limited_number_of_holds(saver, bloc
     assert (len(held(blocking_client)), log_of(saver)) == (2, "0a1a2a3a4a5a6a")
 
 
-def test_a_turn_reads_only_the_log_of_the_turn_before(saver, new_saver, requests):
+def test_a_turn_reads_only_the_log_that_others_wrote(saver, new_saver, requests, no_timer):
     graph = graph_of(saver, 1000)
     turns(graph, "0123456789")
     turns(graph_of(new_saver(), 1000), "x")
@@ -146,8 +146,8 @@ def test_a_turn_reads_only_the_log_of_the_turn_before(saver, new_saver, requests
 
     assert "".join(graph.invoke({"log": ["y"]}, thread())["log"]).endswith("9axaya")
 
-    assert requests.names == ["ReadRequest", "ListMutationsRequest"] + ["AppendRequest"] * 5
-    assert requests[1].after_seq >= 9 * 5 - 1
+    assert requests.names == ["ReadRequest", "ListMutationsRequest", "AppendRequest"]
+    assert requests[1].after_seq == 10 * 5 - 1
 
 
 def test_a_kept_log_is_not_used_for_another_thread_of_the_same_name(saver, new_saver):

@@ -13,6 +13,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from tallystick import Conflict, Happened, Invalid, Reason, Unavailable
 from tallystick.integrations.langgraph import aonce, checkpoints, effects, once
+from tallystick.integrations.langgraph.batches import Sender
 from tests.integrations.langgraph.graphs import Log, chain, put, say, thread
 
 
@@ -104,27 +105,27 @@ def test_an_effect_with_an_unknown_outcome_is_not_repeated(saver):
 
 
 def test_an_effect_waits_for_its_checkpoint_and_for_those_around_it(saver, new_saver, monkeypatch):
-    stored, is_waiting, store, newest_id = [], asyncio.Event(), checkpoints.put, effects._newest_id
+    stored, is_waiting, send, wait = [], asyncio.Event(), Sender.send, effects._Task._wait
 
-    async def slow_put(client, cache, place, *args):
+    async def slow_send(self, client, calls):
         await is_waiting.wait()
-        await asyncio.sleep(0 if place.ns else 0.1)
-        await store(client, cache, place, *args)
-        stored.append(bool(place.ns))
+        await asyncio.sleep(0 if self.place.ns else 0.1)
+        await send(self, client, calls)
+        stored.extend(bool(self.place.ns) for call in calls if isinstance(call.content, checkpoints.Serialized))
 
     async def look(*args):
         is_waiting.set()
-        return await newest_id(*args)
+        await wait(*args)
 
-    monkeypatch.setattr(checkpoints, "put", slow_put)
-    monkeypatch.setattr(effects, "_newest_id", look)
+    monkeypatch.setattr(Sender, "send", slow_send)
+    monkeypatch.setattr(effects._Task, "_wait", look)
     inner = chain(None, node=lambda _: {"log": once("look", sorted, stored)})
     result = chain(saver, inner=inner).invoke({"log": []}, thread(max_concurrency=8))
     assert result == {"log": [False, False, True, True]}
 
 
 def test_the_run_that_loses_a_thread_has_no_effect(saver, new_saver, monkeypatch, count, calls):
-    other, store, errors = new_saver(), checkpoints.put, []
+    other, store, errors = new_saver(), Sender.send, []
     config = put(other, thread(), {})
 
     async def put_after_other(*args):
@@ -140,7 +141,7 @@ def test_the_run_that_loses_a_thread_has_no_effect(saver, new_saver, monkeypatch
         errors.append(raised.value)
 
     has_started = threading.Event()
-    monkeypatch.setattr(checkpoints, "put", put_after_other)
+    monkeypatch.setattr(Sender, "send", put_after_other)
     with pytest.raises(Conflict):
         chain(saver, node=node).invoke({"log": []}, thread())
     assert (len(errors), calls) == (1, [])

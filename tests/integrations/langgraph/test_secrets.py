@@ -9,6 +9,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 import tallystick
 from tallystick.integrations.langgraph import TallystickSaver
 from tallystick.secrets import Env
+from tests.integrations.langgraph.graphs import chain, delta_state, say, thread
 
 VALUE = "planted-0123456789abcdef01234567"
 
@@ -29,3 +30,13 @@ async def test_a_secret_in_a_message_is_stored_as_its_reference(endpoints, names
     texts = [message.content.lstrip("x").replace(" ", "") for message in history[0].values["messages"]]
     assert texts == ["{{secret:env:CRM_KEY}}"] * 4
     assert VALUE not in repr(history)
+
+
+async def test_a_delta_channel_is_rebuilt_from_the_references(endpoints, namespace, monkeypatch):
+    monkeypatch.setenv("CRM_KEY", VALUE)
+    async with tallystick.connect(endpoints, namespace=namespace, secrets=[Env("CRM_KEY")]) as client:
+        await client.secrets.resolve({"$secret": "env:CRM_KEY"})
+        graph = chain(TallystickSaver(client), delta_state(1000), a=say("a"))
+        for text in ("first", VALUE, "last"):
+            found = await graph.ainvoke({"log": [text]}, thread())
+    assert found["log"][2].replace(" ", "") == "{{secret:env:CRM_KEY}}"

@@ -83,12 +83,11 @@ async def put(
 
 
 async def _send(client: Client, place: Place, before: Newest, checkpoint: Serialized) -> Newest:
-    checkpoint, replaced = await _with_hold(client, place, before, checkpoint)
-    operations, after = await change(client, before, checkpoint)
-    if before.token == NO_TOKEN:
-        operations += [ops.set("/thread", quote_whole(place.thread_id)), ops.set("/ns", quote_whole(place.ns))]
-    if checkpoint.run_id is not None:
-        operations.append(ops.set(run_path(checkpoint.run_id), 0))
+    replaced: list[BranchInfo] = []
+    if (needed := _new_hold(before, checkpoint)) is not None:
+        entry = Entry(place.agent, 0, {"id": checkpoint.id, "parent": checkpoint.parent})
+        replaced = await holds.hold_ancestors(client, await History.read(client, place.agent), entry, needed)
+    operations, after = await mutation(client, place, before, checkpoint)
     ended = {id_ for key in before.asked.copy() if key not in after.asked for id_ in before.asked[key]}
     ended -= {id_ for ids in after.asked.values() for id_ in ids}
     await append(client, place, operations, ended)
@@ -96,16 +95,29 @@ async def _send(client: Client, place: Place, before: Newest, checkpoint: Serial
     return after
 
 
-async def _with_hold(
+def is_one_mutation(before: Newest, checkpoint: Serialized) -> bool:
+    """Return whether `mutation` is all that a checkpoint needs: no question ends, and no hold moves."""
+    return not before.asked and _new_hold(before, checkpoint) is None
+
+
+async def mutation(
     client: Client, place: Place, before: Newest, checkpoint: Serialized
-) -> tuple[Serialized, list[BranchInfo]]:
-    """Hold the ancestors that a checkpoint needs, unless its parent's hold fits. Also return the replaced holds."""
-    notes, follows = _delta_notes(before, checkpoint), checkpoint.parent == before.id
-    checkpoint, needed = replace(checkpoint, notes={**checkpoint.notes, **notes}), set(notes.get("deltas", ()))
-    if (needed == before.deltas) if follows else not needed:
-        return checkpoint, []
-    entry = Entry(place.agent, 0, {"id": checkpoint.id, "parent": checkpoint.parent})
-    return checkpoint, await holds.hold_ancestors(client, await History.read(client, place.agent), entry, needed)
+) -> tuple[list[Operation], Newest]:
+    """Return the operations that store a new checkpoint of a thread, and the state after them."""
+    checkpoint = replace(checkpoint, notes={**checkpoint.notes, **_delta_notes(before, checkpoint)})
+    operations, after = await change(client, before, checkpoint)
+    if before.token == NO_TOKEN:
+        operations += [ops.set("/thread", quote_whole(place.thread_id)), ops.set("/ns", quote_whole(place.ns))]
+    if checkpoint.run_id is not None:
+        operations.append(ops.set(run_path(checkpoint.run_id), 0))
+    return operations, after
+
+
+def _new_hold(before: Newest, checkpoint: Serialized) -> set[str] | None:
+    """Return the channels whose ancestors a checkpoint needs held, or None if its parent's hold fits."""
+    needed = set(_delta_notes(before, checkpoint).get("deltas", ()))
+    fits = needed == before.deltas if checkpoint.parent == before.id else not needed
+    return None if fits else needed
 
 
 def _delta_notes(before: Newest, checkpoint: Serialized) -> dict[str, list[str]]:

@@ -1,6 +1,7 @@
 """Rebuild delta channels: find the last snapshot of each among the ancestors of a checkpoint, and the writes since.
 
-Each turn needs nearly the same part of the log as the one before. So a saver keeps that part, and reads only the rest.
+Each turn needs nearly the same part of the log as the one before. So a saver keeps that part, adds what it writes
+itself, and reads only what others have written.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from tallystick._client import Client
+from tallystick._model.log import Appended, Mutation
 from tallystick.errors import Compacted
 from tallystick.integrations._langgraph_format import used_by
 from tallystick.integrations.langgraph import reading, writes
@@ -23,6 +25,9 @@ Deltas: TypeAlias = tuple[dict[str, Value], list[Write]]
 
 _SPARE_ENTRIES: Final = 512
 """A history that has so many more checkpoints than its channels need is not kept. It is more than a page."""
+
+_OWN_MUTATIONS: Final = 500
+"""Between two loads, a history takes about so many mutations from the saver's own writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +44,7 @@ class Known:
 
     history: History
     starts: dict[str, _Start] = field(default_factory=dict)
+    own_mutations: int = 0
 
     @property
     def size_bytes(self) -> int:
@@ -47,8 +53,24 @@ class Known:
         return self.history.size_bytes + sum(len(blob) for value in snapshots for blob in value.blobs)
 
 
-async def read(client: Client, kept: Recent[Known], agent: str, checkpoint_id: str, channels: Sequence[str]) -> Deltas:
+def note_own(kept: Recent[Known], agent: str, newest: str, mutations: Sequence[Mutation], appended: Appended) -> None:
+    """Add mutations to the kept history, if they follow it directly. `newest` is the checkpoint before them."""
+    if (known := kept.drop(agent)) is None:
+        return
+    history = known.history
+    follows = history.ends_with(newest, appended.first_seq - 1) and known.own_mutations < _OWN_MUTATIONS
+    known.own_mutations += len(mutations)
+    if not follows or history.extend([each.operations for each in mutations], appended.hash):
+        kept.put(agent, known, known.size_bytes)
+
+
+async def read(
+    client: Client, kept: Recent[Known], agent: str, checkpoint_id: str, channels: Sequence[str], seq: int = 0
+) -> Deltas:
     """Return what these channels of a checkpoint are rebuilt from; with "" those of the newest one.
+
+    Args:
+        seq: the length of the log, if the caller has just loaded this checkpoint.
 
     Raises:
         Compacted: a retention policy has removed some of it.
@@ -56,9 +78,9 @@ async def read(client: Client, kept: Recent[Known], agent: str, checkpoint_id: s
 
     async def attempt() -> Deltas:
         known = kept.drop(agent)  # calls at the same time must not share it
-        if known is None or not await known.history.catch_up(client):
+        if known is None or not (known.history.ends_with(checkpoint_id, seq) or await known.history.catch_up(client)):
             known = Known(await History.read(client, agent))
-        history = known.history
+        history, known.own_mutations = known.history, 0
         entry = await (history.find(client, checkpoint_id) if checkpoint_id else history.at(client, 0))
         if entry is None:
             return {}, []

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
@@ -24,6 +25,7 @@ from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unav
 from tallystick.integrations._connection import Connection
 from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.history import History
+from tallystick.integrations.langgraph.in_flight import InFlight
 from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.saver import TallystickSaver
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
@@ -57,7 +59,7 @@ def once(
         Invalid: the caller is not a node of a graph with a `TallystickSaver`, or that runs with `durability="exit"`.
         Unavailable: the node's checkpoint was not stored within 30 s, and the effect did not run.
     """
-    task = _task()
+    task = _task(threading.get_ident())
 
     async def located(client: Client) -> tuple[Client, asyncio.AbstractEventLoop]:
         return client, asyncio.get_running_loop()
@@ -74,7 +76,7 @@ async def aonce(
     name: str, effect: Effect, *args: object, on_ambiguous: OnAmbiguous = "raise", on_failed: OnFailed = "raise"
 ) -> JSON:
     """Do the same as `once`, in an async node. The effect may be a coroutine function."""
-    task, loop = _task(), asyncio.get_running_loop()
+    task, loop = _task(None), asyncio.get_running_loop()
 
     async def work(client: Client) -> JSON:
         return await task.step(client, name, _on(loop, effect), args, _on(loop, on_ambiguous), on_failed)
@@ -84,9 +86,15 @@ async def aonce(
 
 @dataclass(frozen=True, slots=True)
 class _Task:
-    """A running task, with the checkpoints of its graph and of those around it, outermost first."""
+    """A running task, with the checkpoints of its graph and of those around it, outermost first.
+
+    Attributes:
+        thread: the thread that it blocks, if any.
+    """
 
     connection: Connection
+    in_flight: InFlight
+    thread: int | None
     id: str
     checkpoints: list[tuple[Place, str]]
     errors: list[TallystickError]
@@ -109,7 +117,9 @@ class _Task:
     async def _wait(self, client: Client, place: Place, checkpoint_id: str) -> None:
         loop = asyncio.get_running_loop()
         end, pause_s, searched = loop.time() + WAIT_S, _FIRST_PAUSE_S, ""
-        while (newest := await _newest_id(client, place.agent)) != checkpoint_id:
+        read = functools.partial(_newest_id, client, place.agent)
+        after_writes = functools.partial(self.in_flight.after_writes, blocked_thread=self.thread, until_quiet=False)
+        while (newest := await after_writes(place.agent, read)) != checkpoint_id:
             if self.errors:
                 kind = Conflict if isinstance(self.errors[0], Conflict) else Unavailable
                 raise kind(f"the effect did not run, since a checkpoint was not stored: {self.errors[0].message}")
@@ -124,7 +134,7 @@ class _Task:
             pause_s, searched = min(2 * pause_s, _LONGEST_PAUSE_S), newest
 
 
-def _task() -> _Task:
+def _task(thread: int | None) -> _Task:
     try:
         configurable = get_config().get("configurable", {})
     except RuntimeError:
@@ -144,9 +154,9 @@ def _task() -> _Task:
     for ns, checkpoint_id in sorted(configurable["checkpoint_map"].items(), key=lambda pair: len(pair[0])):
         if not ns or own.startswith(f"{ns}|"):
             by_id.setdefault(checkpoint_id, ns)
-    names, connection = saver._names, saver._connection  # noqa: SLF001 - both are parts of one integration
+    names, connection, in_flight = saver._names, saver._connection, saver._in_flight  # noqa: SLF001 - one integration
     checkpoints = [(names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
-    return _Task(connection, configurable["__pregel_task_id"], checkpoints, runs.errors_of_run())
+    return _Task(connection, in_flight, thread, configurable["__pregel_task_id"], checkpoints, runs.errors_of_run())
 
 
 async def _newest_id(client: Client, agent: str) -> str:

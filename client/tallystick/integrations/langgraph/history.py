@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import Any, Final, cast
 
 from tallystick._client import Client
-from tallystick._model.log import Consistency, DecidedMutation
+from tallystick._model.log import Consistency, DecidedMutation, Operation
 from tallystick._model.names import quote
 from tallystick.errors import Compacted, NotFound
 from tallystick.integrations.langgraph import runs, writes
@@ -112,9 +112,13 @@ class History:
             return True
         self._last_hash = self._last_hash or page[-1].hash
         for mutation in reversed(page):
-            self._add(mutation)
+            self._add(mutation.seq, mutation.operations)
         self._unread_seq = after_seq
         return True
+
+    def ends_with(self, checkpoint_id: str, seq: int) -> bool:
+        """Return whether it has this newest checkpoint, in a log of this length."""
+        return self.seq == seq and bool(self.entries) and self.entries[0].id == checkpoint_id
 
     async def catch_up(self, client: Client) -> bool:
         """Add what was appended since `seq`; `state` stays. Return False if the history must be read again instead."""
@@ -125,11 +129,15 @@ class History:
             return False
         if not 0 < len(page) < _PAGE or page[0].hash != self._last_hash:
             return False
+        return self.extend([mutation.operations for mutation in page[1:]], page[-1].hash)
+
+    def extend(self, mutations: Sequence[Sequence[Operation]], last_hash: bytes) -> bool:
+        """Add the operations of the mutations that follow `seq`. Return False if the history must be read again."""
         newer = History(self.agent, {}, 0)
-        for mutation in reversed(page[1:]):
-            if any(operation.path == "/cut" for operation in mutation.operations):
+        for seq, operations in reversed(list(enumerate(mutations, self.seq + 1))):
+            if any(operation.path == "/cut" for operation in operations):
                 return False
-            newer._add(mutation)
+            newer._add(seq, operations)
         if not self._by_id.keys().isdisjoint(newer._by_id):
             return False
         self.entries[:0] = newer.entries
@@ -138,7 +146,9 @@ class History:
             self._children[entry.parent].append(entry.stored)
         for key, groups in newer.later.items():
             self.later[key][:0] = groups
-        self.seq, self._last_hash, self.size_bytes = page[-1].seq, page[-1].hash, self.size_bytes + newer.size_bytes
+        self.seq += len(mutations)
+        self.size_bytes += newer.size_bytes
+        self._last_hash = last_hash
         return True
 
     async def ancestors(
@@ -210,10 +220,10 @@ class History:
             raise HistoryChanged from error
         raise Compacted("the log has no mutations", metadata={"oldest_seq": str(self._unread_seq)})
 
-    def _add(self, mutation: DecidedMutation) -> None:
-        for operation in reversed(mutation.operations):
+    def _add(self, seq: int, operations: Sequence[Operation]) -> None:
+        for operation in reversed(operations):
             if operation.path == "/checkpoint":
-                self._add_entry(mutation.seq, cast("dict[str, Any]", operation.value))
+                self._add_entry(seq, cast("dict[str, Any]", operation.value))
             elif added := writes.added_by(operation):
                 self.later[added[0]].append(added[1])
                 self.size_bytes += _OBJECT_BYTES + len(operation.value_json)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
@@ -21,10 +21,15 @@ WAIT_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Write:
-    """A write, and the thread of its caller."""
+    """A write, the thread and the event loop that it needs to go on, and a function that ends its delay."""
 
     agent: str
     thread: int
+    loop: asyncio.AbstractEventLoop | None = None
+    hurry: Callable[[], object] | None = None
+
+    def can_end(self, blocked_thread: int | None) -> bool:
+        return self.thread != blocked_thread and not (self.loop is not None and self.loop.is_closed())
 
 
 @dataclass(slots=True, eq=False)
@@ -49,14 +54,22 @@ class InFlight:
     def __deepcopy__(self, memo: object) -> InFlight:
         return self
 
-    @contextmanager
-    def writing(self, agent: str) -> Iterator[None]:
+    def writing(self, agent: str) -> AbstractContextManager[None]:
         """Count the block as a write to an agent."""
-        write = _Write(agent, threading.get_ident())
+        return self._counted(_Write(agent, threading.get_ident()))
+
+    def delaying(
+        self, agent: str, loop: asyncio.AbstractEventLoop | None, hurry: Callable[[], object]
+    ) -> AbstractContextManager[None]:
+        """Do the same for a write in the background, on the running loop or else on a thread of its own."""
+        return self._counted(_Write(agent, 0 if loop is None else threading.get_ident(), loop, hurry))
+
+    @contextmanager
+    def _counted(self, write: _Write) -> Iterator[None]:
         with self._lock:
             self._writes.add(write)
             for load in self._loads:
-                load.is_overtaken |= load.agent == agent
+                load.is_overtaken |= load.agent == write.agent
         try:
             yield
         finally:
@@ -85,8 +98,11 @@ class InFlight:
                     self._loads.add(load)
                     load.is_overtaken = False
                     load.awaited = {
-                        each for each in self._writes if each.agent == agent and each.thread != blocked_thread
+                        each for each in self._writes if each.agent == agent and each.can_end(blocked_thread)
                     }
+                    delayed = [each.hurry for each in load.awaited if each.hurry is not None]
+                for hurry in delayed:
+                    hurry()
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(end):
                         while load.awaited:

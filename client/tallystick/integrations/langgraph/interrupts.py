@@ -45,7 +45,7 @@ from tallystick.runs.questions import (
 HIDDEN: Final = "(encrypted: read it with the graph's get_state)"
 """The text of questions if checkpoints are encrypted."""
 
-_NO_OUTPUT: Final = frozenset({*WRITES_IDX_MAP, "__error_source_node__"})
+NO_OUTPUT: Final = frozenset({*WRITES_IDX_MAP, "__error_source_node__"})
 _PART_BYTES: Final = QUESTION_BYTES // 2 - 1024
 _SHOWN_CHARS: Final = 2000
 _AT_ONCE: Final = 4
@@ -72,7 +72,7 @@ def open_interrupts(pending: Iterable[PendingWrite]) -> dict[str, list[Interrupt
         if channel == INTERRUPT:
             raised = value if isinstance(value, list | tuple) else [value]
             found[task_id] = [each for each in raised if isinstance(each, Interrupt)]
-        elif channel not in _NO_OUTPUT:
+        elif channel not in NO_OUTPUT:
             finished.add(task_id)
     return {task_id: raised for task_id, raised in found.items() if task_id not in finished}
 
@@ -137,7 +137,7 @@ async def _store(
 ) -> None:
     known = cache.get(place.agent)
     asked = {} if known is None else known.asked.get(quote(call.checkpoint_id), {}).copy()
-    has_moved_on = any(channel == INTERRUPT or channel not in _NO_OUTPUT for channel, _ in call.writes)
+    has_moved_on = any(channel == INTERRUPT or channel not in NO_OUTPUT for channel, _ in call.writes)
     ended = {id_ for id_, task_id in asked.items() if task_id == call.task_id and has_moved_on}
     ended -= {question.id for question in questions}
     if questions and not place.ns:

@@ -33,6 +33,7 @@ class Found:
 
     Attributes:
         groups: its writes as they are stored.
+        seq: the length of the agent's log.
     """
 
     id: str
@@ -42,6 +43,7 @@ class Found:
     writes: list[Write]
     newest: str
     groups: list[Group] = field(default_factory=list)
+    seq: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +101,7 @@ async def _found(client: Client, history: History, state: State, channels: Mappi
     stored = state["checkpoint"]
     groups = await history.groups(client, stored["id"], state)
     record, pending = await record_of(client, stored), await writes.resolve(client, groups)
-    return Found(stored["id"], stored["parent"], record, channels, pending, id_of(history.state), groups)
+    return Found(stored["id"], stored["parent"], record, channels, pending, id_of(history.state), groups, history.seq)
 
 
 async def record_of(client: Client, stored: Mapping[str, Any]) -> list[bytes]:

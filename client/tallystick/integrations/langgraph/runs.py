@@ -15,12 +15,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 
 from tallystick.errors import TallystickError
 from tallystick.integrations._langgraph_format import group_key, used_by
+from tallystick.integrations.langgraph.backlog import Backlog
+from tallystick.integrations.langgraph.values import Value
 
 _KEY: Final = "__pregel_tallystick_run"
 """LangGraph leaves keys with this prefix out of streams and metadata."""
@@ -34,6 +36,13 @@ _LOADED_GROUPS: Final = 10_000
 _errors: ContextVar[list[TallystickError] | None] = ContextVar("errors", default=None)
 
 
+class Queued(NamedTuple):
+    """The id and the values of a checkpoint, with which those of its child are compared."""
+
+    id: str
+    values: Mapping[str, Value]
+
+
 @dataclass(slots=True)
 class Run:
     """One call of a graph or subgraph, or one `update_state`.
@@ -42,7 +51,10 @@ class Run:
         loaded: the id of the checkpoint that it loaded, or "".
         saw: the keys of the groups of writes that it loaded.
         is_fork: that checkpoint was not the newest one.
+        seq: the length of the agent's log when it was loaded.
         stored: the id of the last checkpoint that it stored.
+        backlog: its calls that have returned and are not stored yet, if it may have any.
+        queued: the last checkpoint that went into the backlog.
         asked: the ids of its questions, by the id of their checkpoint.
     """
 
@@ -50,8 +62,11 @@ class Run:
     loaded: str = ""
     saw: list[str] = field(default_factory=list)
     is_fork: bool = False
+    seq: int = 0
     tag: str = field(default_factory=lambda: secrets.token_hex(6))
     stored: str = ""
+    backlog: Backlog[Any] | None = None
+    queued: Queued | None = None
     is_refused: bool = False
     asked: dict[str, list[str]] = field(default_factory=dict)
 
@@ -63,7 +78,8 @@ class Run:
         """Return the members that say which writes of its parent a checkpoint of this run was made from."""
         if parent and parent == self.loaded and len(self.saw) <= _LOADED_GROUPS:
             return {"run": self.tag, "saw": self.saw} if self.saw else {"run": self.tag}
-        return {"run": self.tag} if parent and parent == self.stored else {}
+        is_own = parent == self.stored or (self.queued is not None and parent == self.queued.id)
+        return {"run": self.tag} if parent and is_own else {}
 
 
 def is_from_langgraph(config: RunnableConfig) -> bool:

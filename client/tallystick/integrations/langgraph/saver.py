@@ -7,7 +7,7 @@ import threading
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -38,6 +38,8 @@ from tallystick.integrations.langgraph import (
     runs,
     values,
 )
+from tallystick.integrations.langgraph.backlog import BATCH_BYTES, Backlog, loop_of
+from tallystick.integrations.langgraph.batches import Call, Sender
 from tallystick.integrations.langgraph.claims import Claim
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, may_follow, parent_id
 from tallystick.integrations.langgraph.in_flight import InFlight
@@ -47,6 +49,8 @@ from tallystick.integrations.langgraph.state import Cache, Recent
 from tallystick.integrations.langgraph.writes import TaskWrites
 
 Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
+
+_WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -148,12 +152,21 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """Store a checkpoint as the child of the one in the config, and return its config.
 
+        If a running graph calls this, the checkpoint may be stored up to 10 ms later, together with further ones. The
+        run waits for it as its `durability` says, and always before it ends. The same holds for `put_writes`.
+
         Raises:
             Conflict: the parent is not the newest checkpoint, and `get_tuple` did not load it as an older one.
         """
         place = self._place(config)
+        backlog = _backlog(place, config, is_async=False)
         with runs.recording_errors(), self._in_flight.writing(place.agent):
-            return self._connection.run(self._put(place, config, checkpoint, metadata, new_versions))
+            call = self._put(place, config, checkpoint, metadata, new_versions, is_queued=backlog is not None)
+            if backlog is None:
+                self._connection.run(call.alone)
+            elif backlog.add(call, call.size_bytes) or _is_awaited(backlog, metadata):
+                backlog.flush()
+        return config_of(place, checkpoint["id"])
 
     async def aput(
         self,
@@ -164,26 +177,48 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """Do the same as `put`."""
         place = self._place(config)
+        backlog = _backlog(place, config, is_async=True)
         with runs.recording_errors(), self._in_flight.writing(place.agent):
-            return await self._connection.call(self._put(place, config, checkpoint, metadata, new_versions))
+            call = self._put(place, config, checkpoint, metadata, new_versions, is_queued=backlog is not None)
+            if backlog is None:
+                await self._connection.call(call.alone)
+            elif backlog.add(call, call.size_bytes) or _is_awaited(backlog, metadata):
+                await backlog.aflush()
+        return config_of(place, checkpoint["id"])
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         """Store the writes of a task. Their checkpoint need not be stored yet."""
-        if writes:
-            place = self._place(config)
-            with self._in_flight.writing(place.agent):
-                self._connection.run(self._put_writes(place, config, writes, task_id, task_path))
+        if not writes:
+            return
+        place = self._place(config)
+        backlog = _backlog(place, config, is_async=False)
+        with self._in_flight.writing(place.agent):
+            call = self._put_writes(place, config, writes, task_id, task_path)
+            if backlog is None or not _is_output(call):
+                if backlog is not None:
+                    backlog.flush(raises=False)
+                self._connection.run(call.alone)
+            elif backlog.add(call, call.size_bytes):
+                backlog.flush()
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         """Do the same as `put_writes`."""
-        if writes:
-            place = self._place(config)
-            with self._in_flight.writing(place.agent):
-                await self._connection.call(self._put_writes(place, config, writes, task_id, task_path))
+        if not writes:
+            return
+        place = self._place(config)
+        backlog = _backlog(place, config, is_async=True)
+        with self._in_flight.writing(place.agent):
+            call = self._put_writes(place, config, writes, task_id, task_path)
+            if backlog is None or not _is_output(call):
+                if backlog is not None:
+                    await backlog.aflush(raises=False)
+                await self._connection.call(call.alone)
+            elif backlog.add(call, call.size_bytes):
+                await backlog.aflush()
 
     def get_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
@@ -366,13 +401,22 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
 
     def _loaded(self, place: Place, config: RunnableConfig, found: Found | None) -> CheckpointTuple | None:
         if found is None:
-            runs.begin(config, runs.Run(place.agent))
+            self._begin(place, config, runs.Run(place.agent))
             return None
-        runs.begin(config, runs.Run(place.agent, found.id, runs.keys_of(found.groups), found.id != found.newest))
+        run = runs.Run(place.agent, found.id, runs.keys_of(found.groups), found.id != found.newest, found.seq)
+        self._begin(place, config, run)
         loaded = self._tuple(place, found)
         for name, channel in found.channels.items():
             channel.value = values.after_loading(self.serde, channel.value, loaded.checkpoint["channel_values"][name])
         return loaded._replace(config=config_of(place, parent_id(found.id, found.newest)))
+
+    def _begin(self, place: Place, config: RunnableConfig, run: runs.Run) -> None:
+        runs.begin(config, run)
+        # A subclass may rely on a write being stored when the inherited method returns.
+        is_inherited = all(getattr(type(self), name) is getattr(TallystickSaver, name) for name in _WRITING)
+        if is_inherited and (loop := loop_of(self, config)) is not None:
+            sender = Sender(self._cache, self._histories, place, run)
+            run.backlog = Backlog(loop, place.agent, self._connection, self._in_flight, sender.send)
 
     def _tuple(self, place: Place, found: Found) -> CheckpointTuple:
         serde = self.serde
@@ -403,11 +447,15 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         changed: ChannelVersions,
-    ) -> Work[RunnableConfig]:
-        serialized = self._serialized(place, config, checkpoint, metadata, changed)
+        *,
+        is_queued: bool,
+    ) -> Call:
+        serialized, size_bytes = self._serialized(place, config, checkpoint, metadata, changed)
         rule, run = may_follow(config, metadata), runs.of(config, place.agent)
+        if run is not None and is_queued:
+            run.queued = runs.Queued(serialized.id, serialized.values)
 
-        async def work(client: Client) -> RunnableConfig:
+        async def work(client: Client) -> None:
             try:
                 await checkpoints.put(client, self._cache, place, serialized, rule)
             except Conflict:
@@ -418,9 +466,8 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 raise
             if run is not None:
                 run.stored = serialized.id
-            return config_of(place, serialized.id)
 
-        return work
+        return Call(serialized, work, size_bytes, rule)
 
     def _serialized(
         self,
@@ -429,12 +476,12 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         changed: ChannelVersions,
-    ) -> checkpoints.Serialized:
+    ) -> tuple[checkpoints.Serialized, int]:
+        """Return a checkpoint as blobs, and the size of the new ones."""
         parent, serde, run = checkpoint_id_of(config), self.serde, runs.of(config, place.agent)
-        known = self._cache.get(place.agent)
-        old = {} if known is None else {name: channel.value for name, channel in known.channels.items()}
+        old_id, old = self._previous(place, run)
         # The versions of a copy are those of its original, not of its parent.
-        follows = known is not None and known.id == parent and metadata.get("source") != "fork"
+        follows = old_id == parent and metadata.get("source") != "fork"
         unchanged = checkpoint["channel_versions"].keys() - changed.keys() & old.keys() if follows else ()
         channels = {
             name: old[name] if name in unchanged else values.dump_channel(serde, value, old.get(name))
@@ -445,9 +492,9 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             values.compressed(values.dump(serde, {**checkpoint, "channel_values": {}})),
             values.dump(serde, complete),
         ]
-        new = (blob for name, value in channels.items() for blob in values.new_blobs(value, old.get(name)))
+        new = [blob for name, value in channels.items() for blob in values.new_blobs(value, old.get(name))]
         self._warnings.check(serde, [*new, record[1]])
-        return checkpoints.Serialized(
+        serialized = checkpoints.Serialized(
             checkpoint["id"],
             parent,
             record,
@@ -457,10 +504,18 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             counted=frozenset(metadata.get("counters_since_delta_snapshot") or ()),
             versioned=frozenset(checkpoint["channel_versions"]),
         )
+        return serialized, sum(map(len, [*new, *record]))
+
+    def _previous(self, place: Place, run: runs.Run | None) -> tuple[str | None, Mapping[str, values.Value]]:
+        """Return the id and the values of the last checkpoint that this saver knows of, stored or not."""
+        if run is not None and run.queued is not None:
+            return run.queued
+        known = self._cache.get(place.agent)
+        return (None, {}) if known is None else (known.id, {name: each.value for name, each in known.channels.items()})
 
     def _put_writes(
         self, place: Place, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
-    ) -> Work[None]:
+    ) -> Call:
         pairs, checkpoint_id, run = [*writes], checkpoint_id_of(config), runs.of(config, place.agent)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
@@ -478,7 +533,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
                 if run.is_refused:
                     await checkpoints.withdraw_questions(client, place, run)
 
-        return work
+        return Call(call, work, sum(len(blob) for _, blob in blobs))
 
     def _lost_in_subgraph(self, place: Place, pairs: Sequence[tuple[str, Any]]) -> bool:
         """Return whether a task has failed because another run stored a checkpoint of its subgraph first."""
@@ -487,8 +542,10 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         return any("newest" in each.metadata and each.metadata.get("agent", "").startswith(prefix) for each in errors)
 
     def _deltas(self, config: RunnableConfig, channels: Sequence[str]) -> Work[deltas.Deltas]:
-        agent = self._place(config).agent
-        return lambda client: deltas.read(client, self._histories, agent, checkpoint_id_of(config), channels)
+        agent, checkpoint_id = self._place(config).agent, checkpoint_id_of(config)
+        run = runs.of(config, agent)
+        seq = run.seq if run is not None and run.loaded == checkpoint_id else 0
+        return lambda client: deltas.read(client, self._histories, agent, checkpoint_id, channels, seq)
 
     def _by_channel(self, channels: Sequence[str], read: deltas.Deltas) -> dict[str, DeltaChannelHistory]:
         seeds, found = read
@@ -533,6 +590,23 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     def _answers(self, config: RunnableConfig, timeout_s: float | None) -> Work[Command[Any] | None]:
         place = self._names.place(config["configurable"]["thread_id"])
         return lambda client: interrupts.wait(client, self._cache, self.serde, place, timeout_s)
+
+
+def _backlog(place: Place, config: RunnableConfig, *, is_async: bool) -> Backlog[Call] | None:
+    """Return the backlog that takes a call, or None if the call must be stored before it returns."""
+    run = runs.of(config, place.agent)
+    return run.backlog if run is not None and run.backlog and run.backlog.takes_calls(is_async=is_async) else None
+
+
+def _is_awaited(backlog: Backlog[Call], metadata: CheckpointMetadata) -> bool:
+    """Return whether the next step relies on a checkpoint being stored. None waits for that of the input."""
+    return backlog.is_sync and metadata.get("source") != "input"
+
+
+def _is_output(call: Call) -> bool:
+    """Return whether writes are only the small output of a task. Others have further work, and go side by side."""
+    channels = [channel for channel, _ in call.content.writes] if isinstance(call.content, TaskWrites) else []
+    return call.size_bytes < BATCH_BYTES and interrupts.NO_OUTPUT.isdisjoint(channels)
 
 
 def _ids(field: str, given: Sequence[str]) -> Sequence[str]:

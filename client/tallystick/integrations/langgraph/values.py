@@ -6,12 +6,13 @@ fingerprint of its list does: the fields of all elements, packed in one call at 
 
 from __future__ import annotations
 
+import gc
 import zlib
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from itertools import starmap
+from operator import attrgetter
 from typing import Any, Final
 
 import ormsgpack
@@ -46,6 +47,12 @@ _COMMON: Final[dict[str, type[BaseMessage]]] = {
 }
 """Classes that every saver may create, and whose objects are nothing but their fields."""
 
+_MANY: Final = 100
+"""From so many messages on, a load pauses the garbage collector."""
+
+_WIDTH: Final = 3
+"""Items of a fingerprint for each element: the class, fields and extra fields of a message, or nil, itself, nil."""
+
 _blocked: ContextVar[set[tuple[str, str]] | None] = ContextVar("blocked", default=None)
 
 
@@ -55,12 +62,14 @@ class Value:
 
     Attributes:
         loaded: so many elements at the start were loaded before, and can be made again from the fingerprint.
+        loaded_bytes: their part of the fingerprint.
     """
 
     is_list: bool
     blobs: list[bytes]
     fingerprint: bytes | None = None
     loaded: int = 0
+    loaded_bytes: int = 0
 
 
 def dump(serde: SerializerProtocol, value: object) -> bytes:
@@ -91,12 +100,13 @@ def dump_channel(serde: SerializerProtocol, value: object, before: Value | None)
     new = fingerprint(serde, elements)
     if new is None or before is None or before.fingerprint is None:
         blobs = [dump(serde, element) for element in elements]
-    elif new.startswith(memoryview(before.fingerprint)[_header_bytes(before.blobs) :], _header_bytes(elements)):
+    elif new.startswith(before.fingerprint):
         blobs = before.blobs + [dump(serde, element) for element in elements[len(before.blobs) :]]
-        return Value(is_list=True, blobs=blobs, fingerprint=new, loaded=before.loaded)
+        return replace(before, blobs=blobs, fingerprint=new)
     else:
-        known = dict(zip(_parts(before.fingerprint), before.blobs, strict=True))
-        blobs = [known.get(part) or dump(serde, each) for part, each in zip(_parts(new), elements, strict=True)]
+        known = dict(zip(_parts(before.fingerprint, len(before.blobs)), before.blobs, strict=True))
+        parts = _parts(new, len(elements))
+        blobs = [known.get(part) or dump(serde, each) for part, each in zip(parts, elements, strict=True)]
     return Value(is_list=True, blobs=blobs, fingerprint=new)
 
 
@@ -110,68 +120,90 @@ def load_channel(serde: SerializerProtocol, value: Value) -> Any:
     """Return the value of a channel, as new objects."""
     if not value.is_list:
         return load(serde, value.blobs[0])
-    copies = starmap(_message, _unpack(value.fingerprint)[: value.loaded]) if value.fingerprint and value.loaded else ()
-    return [*copies, *(load(serde, blob) for blob in value.blobs[value.loaded :])]
+    return [*_copies(value), *(load(serde, blob) for blob in value.blobs[value.loaded :])]
 
 
 def after_loading(serde: SerializerProtocol, value: Value, elements: Any) -> Value:
     """Return the value with the fingerprint of the objects that were just loaded from it."""
     if not value.is_list or value.loaded == len(value.blobs):
         return value
-    kinds = set(map(type, elements))
+    added = elements[value.loaded :]
     with suppress(TypeError):  # an element is more than plain data
-        packed = ormsgpack.packb(_fields(elements), option=_ONLY_PLAIN)
-        can_copy = type(serde) is JsonPlusSerializer and kinds <= set(_COMMON.values())
-        return replace(value, fingerprint=packed, loaded=len(elements) if can_copy else 0)
+        packed = (value.fingerprint or b"")[: value.loaded_bytes] + _pack(_fields(added))
+        if type(serde) is JsonPlusSerializer and set(map(type, added)) <= set(_COMMON.values()):
+            return replace(value, fingerprint=packed, loaded=len(elements), loaded_bytes=len(packed))
+        return replace(value, fingerprint=packed)
     # An object of the user's may have got a new field's default, which is stored only if its blob is made again.
-    if isinstance(serde, EncryptedSerializer) or all(issubclass(kind, BaseMessage) for kind in kinds):
-        return replace(value, fingerprint=fingerprint(serde, elements))
-    return replace(value, fingerprint=None, loaded=0)
+    if isinstance(serde, EncryptedSerializer) or all(isinstance(each, BaseMessage) for each in added):
+        return Value(is_list=True, blobs=value.blobs, fingerprint=fingerprint(serde, elements))
+    return Value(is_list=True, blobs=value.blobs)
 
 
-def _message(name: str, fields: dict[str, Any], extra: dict[str, Any]) -> BaseMessage:
-    """Return a copy of a message that was loaded before, without validating its fields again."""
-    message = object.__new__(_COMMON[name])
-    message.__setstate__(
-        {
-            "__dict__": fields,
-            "__pydantic_extra__": extra,
-            "__pydantic_fields_set__": {*fields, *(extra or ())},
-            "__pydantic_private__": None,
-        }
-    )
+def _copies(value: Value) -> list[BaseMessage]:
+    """Return copies of the messages that were loaded before, without validating their fields again."""
+    if not value.loaded or value.fingerprint is None:
+        return []
+    # All these objects stay alive, so the collections that they would set off free nothing, and take most of the time.
+    pauses = value.loaded >= _MANY and gc.isenabled()
+    if pauses:
+        gc.disable()
+    try:
+        flat = _unpack(value.fingerprint[: value.loaded_bytes], value.loaded)
+        return list(map(_message, flat[::_WIDTH], flat[1::_WIDTH], flat[2::_WIDTH]))
+    finally:
+        if pauses:
+            gc.enable()
+
+
+def _message(name: str, fields: dict[str, Any], extra: dict[str, Any] | None) -> BaseMessage:
+    """Do what Pydantic's `__setstate__` does, in half of its time."""
+    message, assign = object.__new__(_COMMON[name]), object.__setattr__
+    assign(message, "__dict__", fields)
+    assign(message, "__pydantic_extra__", extra)
+    assign(message, "__pydantic_fields_set__", {*fields, *extra} if extra else set(fields))
+    assign(message, "__pydantic_private__", None)
     return message
 
 
 def fingerprint(serde: SerializerProtocol, elements: list[Any]) -> bytes | None:
-    """Return a MessagePack array whose items are equal only for equal elements; None if they cannot be packed."""
-    plain = _fields(elements)
+    """Return MessagePack items that are equal only for equal elements; None if they cannot be packed."""
     stable = serde.serde if isinstance(serde, EncryptedSerializer) else serde  # encrypted blobs differ each time
     try:
-        return ormsgpack.packb(plain, default=lambda other: ormsgpack.Ext(0, dump(stable, other)), option=_ONLY_PLAIN)
+        return _pack(_fields(elements), lambda other: ormsgpack.Ext(0, dump(stable, other)))
     except TypeError:
         return None
 
 
-def _fields(elements: list[Any]) -> list[list[Any]]:
-    names = {kind: _name(kind) for kind in set(map(type, elements)) if issubclass(kind, BaseMessage)}
-    return [
-        [name, each.__dict__, each.__pydantic_extra__] if (name := names.get(type(each))) else [each]
-        for each in elements
-    ]
+def _fields(elements: list[Any]) -> list[Any]:
+    """Return the items of a fingerprint in one list. A list for each element would keep the garbage collector busy."""
+    kinds = list(map(type, elements))
+    names = {kind: _name(kind) if issubclass(kind, BaseMessage) else None for kind in set(kinds)}
+    flat: list[Any] = [None] * (_WIDTH * len(elements))
+    flat[::_WIDTH] = map(names.get, kinds)
+    if all(names.values()):
+        flat[1::_WIDTH] = map(attrgetter("__dict__"), elements)
+        flat[2::_WIDTH] = map(attrgetter("__pydantic_extra__"), elements)
+    else:
+        flat[1::_WIDTH] = [each.__dict__ if names[type(each)] else each for each in elements]
+        flat[2::_WIDTH] = [each.__pydantic_extra__ if names[type(each)] else None for each in elements]
+    return flat
 
 
-def _unpack(packed: bytes) -> Any:
-    return ormsgpack.unpackb(packed, ext_hook=ormsgpack.Ext, option=ormsgpack.OPT_NON_STR_KEYS)
+def _pack(flat: list[Any], default: Callable[[Any], Any] | None = None) -> bytes:
+    """Return items without the header of their array, so that those of a longer list begin with them."""
+    header_bytes = 1 if len(flat) < 2**4 else 3 if len(flat) < 2**16 else 5
+    return ormsgpack.packb(flat, default=default, option=_ONLY_PLAIN)[header_bytes:]
 
 
-def _header_bytes(array: Sized) -> int:
-    return 1 if len(array) < 2**4 else 3 if len(array) < 2**16 else 5
+def _unpack(packed: bytes, count: int) -> Any:
+    array = b"\xdd" + (_WIDTH * count).to_bytes(4) + packed
+    return ormsgpack.unpackb(array, ext_hook=ormsgpack.Ext, option=ormsgpack.OPT_NON_STR_KEYS)
 
 
-def _parts(packed: bytes) -> list[bytes]:
-    """Return the fingerprint of each element."""
-    return [ormsgpack.packb(part, option=_ONLY_PLAIN) for part in _unpack(packed)]
+def _parts(packed: bytes, count: int) -> list[bytes]:
+    """Return the fingerprint of each of so many elements."""
+    flat = _unpack(packed, count)
+    return [_pack(flat[at : at + _WIDTH]) for at in range(0, len(flat), _WIDTH)]
 
 
 @contextmanager
