@@ -62,7 +62,7 @@ def allow(_request, need):
     return need.is_within("chat/") and need.action != "write" and need.workflow in ("", "turn")
 
 
-client = tallystick.connect(observe="task")  # TALLYSTICK_ENDPOINTS names a folder or a cluster.
+client = tallystick.connect(observe="task", previews=True)  # TALLYSTICK_ENDPOINTS names a folder or a cluster.
 app = FastAPI(lifespan=lifespan)
 app.mount("/store", tallystick.http.create_app(client, allow=allow))
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.execution import Execution
+from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.output import Output
+from tallystick.workflows.waits import Waits
 from tallystick_node.core import leases
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows import runs
@@ -53,9 +54,9 @@ def _save_without_delay(rows, run):
     )
 
 
-def _add_no_reset(output, event):
+def _add_no_reset(output, event, *begin):
     if event.kind != workflow_pb2.OUTPUT_KIND_RESET:
-        _add(output, event)
+        _add(output, event, *begin)
 
 
 def _forget_key(rows, message):
@@ -78,7 +79,7 @@ async def _at_once(*_):
 
 GUARDS = (
     Guard(
-        "workflow-cancel", replaced(Execution, "got_cancel", lambda *_: False), _run_cancelled, ("cancel",), seeds=(19,)
+        "workflow-cancel", replaced(Cancellation, "holds", lambda *_: False), _run_cancelled, ("cancel",), seeds=(19,)
     ),
     Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
     Guard(
@@ -92,7 +93,7 @@ GUARDS = (
     Guard("workflow-wake-up", replaced(runs, "wake", _wake_not_for_messages), _run, ("workflow progress",)),
     Guard("workflow-lost-timer", replaced(_Rows, "save_run", _save_without_timer), _run, ("workflow progress",)),
     Guard("workflow-early-start", replaced(_Rows, "save_run", _save_without_delay), _run, ("workflow timers",)),
-    Guard("workflow-early-sleep", replaced(Execution, "_sleep_until", _at_once), _run, ("workflow timers",)),
+    Guard("workflow-early-sleep", replaced(Waits, "sleep_until", _at_once), _run, ("workflow timers",)),
     Guard(
         "workflow-schedule-once",
         replaced(_Rows, "save_schedule", _save_schedule_as_due),

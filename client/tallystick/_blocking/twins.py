@@ -233,12 +233,34 @@ class SyncClient:
         *,
         prefix: str = "",
         after: str = "",
+        newest_first: bool = False,
+        before: Revision | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> SyncIterator[AgentInfo]:
-        """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page."""
+        """Yield the agents with this name prefix that sort after `after`, by name. `timeout_s` limits each page.
+
+        Example:
+            last_chat = anext(client.agents(prefix="chat/ann/", newest_first=True), None)
+
+        Args:
+            newest_first: begin with the agent that was written last. A node looks at all agents with the prefix for
+                each page. An agent that is written during the listing moves to the front, so it may be left out.
+            before: with `newest_first`, continue behind the agent that has this `revision`.
+
+        Raises:
+            Invalid: `after` is given with `newest_first`, or `before` without it.
+        """
         return SyncIterator(
-            self._portal, self._inner.agents(prefix=prefix, after=after, consistency=consistency, timeout_s=timeout_s)
+            self._portal,
+            self._inner.agents(
+                prefix=prefix,
+                after=after,
+                newest_first=newest_first,
+                before=before,
+                consistency=consistency,
+                timeout_s=timeout_s,
+            ),
         )
 
     def states(

@@ -135,7 +135,8 @@ class TokenGate(BearerGate):
     def enter(self, request: Request, *, takes_cookie: bool) -> Iterator[Store]:
         """Return the store of the caller's token."""
         token = self._token(request, takes_cookie=takes_cookie)
-        store = self._stores[token] = self._stores.pop(token, None) or self._open(token)
+        store = self._stores.pop(token) if token in self._stores else self._open(token)
+        self._stores[token] = store
         self._users[token] += 1
         try:
             yield store

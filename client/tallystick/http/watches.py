@@ -173,7 +173,12 @@ class _SharedWatch:
 
 
 def _request(namespace: str, agent: str, prefix: str) -> state_pb2.WatchRequest:
-    return state_pb2.WatchRequest(namespace=namespace, agent=agent or None, agent_prefix=prefix or None)
+    request = state_pb2.WatchRequest(namespace=namespace)
+    if agent:
+        request.agent = agent
+    elif prefix:
+        request.agent_prefix = prefix
+    return request
 
 
 def _revision_of(item: Event | Revision) -> Revision:
