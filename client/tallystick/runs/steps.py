@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias, TypeVar
 
 from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
@@ -488,8 +488,8 @@ class StepRequests:
         if has_call and seq:
             first_seq -= 1
             self.kept_state.saw_entry(first_seq)
-        if isinstance(request, step_pb2.EndStepRequest) and request.begins:
-            begun_seq = cast("step_pb2.EndStepResponse", answer).step.begun_seq
+        if isinstance(answer, step_pb2.EndStepResponse) and getattr(request, "begins", False):
+            begun_seq = answer.step.begun_seq
             self.kept_state.saw_entry(begun_seq)
             first_seq -= begun_seq == seq - 1
         if isinstance(answer, step_pb2.BeginStepResponse) and answer.granted:  # also if the first answer was lost
