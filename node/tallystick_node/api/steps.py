@@ -50,6 +50,9 @@ from tallystick_node.services.schema_checks import SchemaChecks
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.versions import Since
 
+_EndCommand: TypeAlias = EndStep
+"""Within the servicer, `EndStep` is the name of a method."""
+
 WriteRequest: TypeAlias = (
     step_pb2.BeginStepRequest
     | step_pb2.EndStepRequest
@@ -137,7 +140,7 @@ class StepServicer(calls.StoreServicer, step_pb2_grpc.StepServiceServicer):
         step = self._step(command.target, done.record, None)
         return step_pb2.EndStepResponse(header=self._headers.make(), step=step, replayed=done.replayed)
 
-    async def _end_in_batch(self, request: step_pb2.EndStepRequest, end: EndStep, timeout_s: float) -> StepResult:
+    async def _end_in_batch(self, request: step_pb2.EndStepRequest, end: _EndCommand, timeout_s: float) -> StepResult:
         """Commit the end of a step in one entry with its begin before it, or the release of the lease after it.
 
         Those two need no keys, since they change nothing if they are repeated.
