@@ -174,8 +174,12 @@ class Lease:
     def _upkeep(self) -> Upkeep:
         return Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch, self._deferring_s)
 
-    def _deferring_s(self) -> float:
-        return self.remaining_s if self._may_defer_begins else 0.0
+    def _deferring_s(self) -> float | None:
+        if not self._may_defer_begins:
+            return None
+        # An overdue renewal gets its turn while the begin is stored. A step that blocks the loop would hold it back.
+        remaining_s = self.remaining_s
+        return remaining_s if remaining_s > self._ttl_s / 2 else 0.0
 
     async def _enter_for_run(self, prefix: str) -> lease_pb2.RunStart | None:
         """Enter the block. Return what the run with this prefix must know, or None if the node is an older one."""

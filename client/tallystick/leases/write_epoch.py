@@ -54,14 +54,14 @@ class Upkeep(NamedTuple):
         acquire_again: called after a refused write, which is then repeated. Only runs and pauses have it.
         raise_epoch: replaces the lease by one with the next epoch, or raises `StaleOwner`.
         deferring_s: returns for how many more seconds a step may run before its begin is stored. That is what is left
-            of the lease, or 0 if not all nodes support it.
+            of the lease, or 0 if its renewal is overdue, or None if not all nodes support it.
     """
 
     renew_while_blocked: Callable[[], AbstractContextManager[None]] = nullcontext
     renew_in_step: Callable[[str], AbstractContextManager[object]] = nullcontext
     acquire_again: AcquireAgain | None = None
     raise_epoch: Callable[[], Awaitable[None]] | None = None
-    deferring_s: Callable[[], float] = float
+    deferring_s: Callable[[], float | None] = lambda: None
 
 
 _NO_UPKEEP: Final = Upkeep()
@@ -130,9 +130,9 @@ class WriteEpoch:
         """Return the block for a step: the lease, if there is one, is renewed even if the step blocks."""
         return self._upkeep.renew_in_step(name)
 
-    def deferring_s(self) -> float:
-        """Return for how many more seconds a step may run before its begin is stored; 0 without a valid lease."""
-        return self._upkeep.deferring_s() if self.is_held else 0.0
+    def deferring_s(self) -> float | None:
+        """Return for how many more seconds a step may run before its begin is stored. See `Upkeep`."""
+        return self._upkeep.deferring_s() if self.is_held else None
 
     async def raise_epoch(self) -> None:
         """Continue under the next epoch, so that the nodes refuse all writes that are still on their way.

@@ -4,7 +4,7 @@ A plain step is repeated if its outcome is unknown, so nothing depends on knowin
 same two entries as for any step. The begin is deferred only if all of this holds:
 
 - It is the first attempt, and the run knows that, since it holds the lease and has loaded the names of its steps.
-- The lease is valid by this client's clock. If it was revoked, the step runs, and its result is refused.
+- By this client's clock, half of the lease is left. If it was revoked, the step runs, and its result is refused.
 - All nodes support it.
 
 The begin is stored earlier if the step takes long, so that people see what the agent is doing. It is also stored before
@@ -105,7 +105,7 @@ class DeferredSteps:
         """Record that an attempt at a step is made now, and return whether its begin can be deferred."""
         is_first = name not in self._begun
         self._begun.add(name)
-        return is_first and self._fence.deferring_s() > BEGIN_AFTER_S and not self._writer.calls.closed
+        return is_first and (self._fence.deferring_s() or 0) > BEGIN_AFTER_S and not self._writer.calls.closed
 
     async def run(self, name: str, effect: Callable[[], Awaitable[JSON]], cause: str) -> JSON:
         """Make the attempt that `take` has allowed. It returns and raises what `Agent.step` would."""

@@ -140,7 +140,7 @@ class AgentLog:
         shown: Mapping[str, JSON] | None = None,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
-        writer, is_supported = self._writer, self._fence.deferring_s() > 0
+        writer, is_supported = self._writer, self._fence.deferring_s() is not None
         preview = preview_of(shown, writer.calls.guard) if shown and self._has_previews and is_supported else ""
         with writer.adding(name, StepExtras(preview)) if preview else nullcontext():
             if self._deferred is not None and self._deferred.take(name) and may_defer:

@@ -355,3 +355,17 @@ async def test_a_call_that_is_made_for_an_item_stores_that_before_it_runs(cluste
 
     (cause,) = await client.agent("a").run(work)
     assert "made_for=" in cause
+
+
+@simulated()
+async def test_a_step_asks_the_nodes_first_if_the_renewal_of_the_lease_is_overdue(cluster, client, monkeypatch):
+    monkeypatch.setattr(Lease, "_renew_until_lost", lambda _: asyncio.Event().wait())
+
+    async def work(_agent):
+        await note(1)
+        await asyncio.sleep(6)
+        await note(2)
+
+    sent = requests_of(client)
+    await client.agent("a").run(work, ttl_s=10)
+    assert [each for each in sent if "Step" in each][:3] == ["EndStep", "BeginStep", "EndStep"]
