@@ -1,9 +1,9 @@
 """Gives the code a run's cancel: once in an execution, and at the same place in every execution.
 
 The first execution that delivers it notes where the code was: the calls in progress, the number that had returned, and
-the lines at which its tasks waited outside calls. It also notes which of those calls the cancel ended, and which went
-on, as a step does that catches it. A later execution holds back those calls and all later ones, whatever is stored for
-them, until the code is at that place again. It then cancels the code in the same way.
+the lines at which its tasks waited outside calls. It also notes which of those calls the cancel ended, and which
+continued, as a step does that catches it. A later execution holds back those calls and all later ones, whatever is
+stored for them, until the code is at that place again. It then cancels the code in the same way.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _QUIET_S: Final = 2.0
 _LONGEST_S: Final = 60.0
 """The same, whatever its tasks are doing."""
 _LOOK_AGAIN_S: Final = 0.1
-_PLACE, _ENDED, _WENT_ON = "place", "ended", "went on"
+_PLACE, _ENDED, _CONTINUED = "place", "ended", "continued"
 
 
 class Cancellation:
@@ -132,15 +132,15 @@ class Cancellation:
             finally:
                 del self._held[call.key]
 
-    def went_on(self, call: Call) -> bool:
+    def has_continued(self, call: Call) -> bool:
         """Return whether this call had an outcome in an earlier execution, although the cancel had reached it."""
-        return self.is_delivered and bool(self._note(_WENT_ON, call.key)) and not self._note(_ENDED, call.key)
+        return self.is_delivered and bool(self._note(_CONTINUED, call.key)) and not self._note(_ENDED, call.key)
 
     async def note_outcome(self, call: Call) -> None:
         """Remember a call that has a result or a failure after the cancel, as a step does that has caught it."""
         if call.key in self._reached:
             await self._scope.order.turn(math.inf)  # A `TaskGroup` takes some turns to pass the cancel on.
-            self._add_note(_WENT_ON, call.key)
+            self._add_note(_CONTINUED, call.key)
 
     def note_cancel(self, call: Call) -> None:
         """Remember a call that the cancel has ended. Its result may be stored all the same, and must not count."""

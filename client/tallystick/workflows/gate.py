@@ -98,7 +98,7 @@ class GatedOutcomes(Outcomes):
         try:
             await self._cancellation.hold(call)
         except (asyncio.CancelledError, Cancelled) as error:
-            if not self._cancellation.went_on(call):
+            if not self._cancellation.has_continued(call):
                 raise
             cancel = error
         else:

@@ -51,7 +51,7 @@ class Output:
         """Add an event. Any thread may call this.
 
         Args:
-            begin: that of its step, which is stored first. It tells a later execution that there is output to withdraw.
+            begin: that of its step, which is stored first. A later execution then knows that it has output to withdraw.
         """
         if len(event.value) > EVENT_BYTES:
             raise Invalid(

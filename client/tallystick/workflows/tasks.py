@@ -110,7 +110,7 @@ class Tasks:
     def unwind(self) -> None:
         """End the tasks that are between calls, since the execution is over. Those in calls get `Suspended` there.
 
-        Otherwise `gather(return_exceptions=True)` would return that exception, and a queue would be awaited for ever.
+        Otherwise `gather(return_exceptions=True)` would return that exception, and a wait for a queue would never end.
         """
         survey = _Survey(self)
         for task, is_at_work in [(task, survey.is_at_work(task)) for task in survey.between_calls]:
