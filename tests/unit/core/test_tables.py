@@ -19,7 +19,7 @@ VERSIONS = {
     "Append": (1, 2),
     "AcquireLease": (1, 2),
     "ReleaseLease": (1, 2),
-    "BeginStep": (1, 2),
+    "BeginStep": (1, 7),
     "EndStep": (1, 2),
     "ForkTeam": (1, 2),
     "ExtendContextSchema": (2, 2),
