@@ -35,7 +35,7 @@ def blocking_client(cluster, namespace):
 
 @pytest.fixture
 def no_timer(monkeypatch):
-    """The calls of a run are sent only when somebody needs them, however slow the machine is."""
+    """The calls of a run are sent only when they are needed, however slow the machine is."""
     monkeypatch.setattr(backlog, "DELAY_S", 3600)
 
 

@@ -30,7 +30,7 @@ from tallystick.integrations.langgraph.in_flight import InFlight
 T = TypeVar("T")
 
 DELAY_S: Final = 0.01
-"""How long the first call of a batch waits for further ones, unless somebody needs it earlier."""
+"""How long the first call of a batch waits for further ones, unless the run or a load needs it earlier."""
 
 BATCH_CALLS: Final = 200
 BATCH_BYTES: Final = 256 * 1024
@@ -213,5 +213,5 @@ class Backlog(Generic[T]):
 
 
 def _is_success(error: BaseException | None) -> bool:
-    """Return whether a run's caller goes on as if all were stored. The interrupt of a subgraph is an exception."""
+    """Return whether a run's caller continues as if all were stored. The interrupt of a subgraph is an exception."""
     return error is None or isinstance(error, GraphBubbleUp)

@@ -21,7 +21,7 @@ WAIT_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Write:
-    """A write, the thread and the event loop that it needs to go on, and a function that ends its delay."""
+    """A write, the thread and the event loop that it needs, and a function that ends its delay."""
 
     agent: str
     thread: int

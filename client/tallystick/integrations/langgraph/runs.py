@@ -54,7 +54,7 @@ class Run:
         seq: the length of the agent's log when it was loaded.
         stored: the id of the last checkpoint that it stored.
         backlog: its calls that have returned and are not stored yet, if it may have any.
-        queued: the last checkpoint that went into the backlog.
+        queued: the last checkpoint that it added to the backlog.
         asked: the ids of its questions, by the id of their checkpoint.
     """
 
