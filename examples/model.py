@@ -19,8 +19,9 @@ async def complete(messages, tools=()):
     Messages have the format of OpenAI's chat completions. Tools are functions whose arguments are text.
     """
     request = {"messages": messages, **({"tools": [_describe(tool) for tool in tools]} if tools else {})}
-    content, calls = "", {}
+    content, calls, tokens = "", {}, 0
     async for delta in _real(request) if os.environ.get("MODEL_URL") else _fake(request):
+        tokens += 1  # Most models send one token at a time. Use your service's own figures for a bill.
         if token := delta.get("content"):
             await tallystick.emit(token)
             content += token
@@ -29,6 +30,7 @@ async def complete(messages, tools=()):
             function = call.setdefault("function", {"name": "", "arguments": ""})
             for field in function:
                 function[field] += part.get("function", {}).get(field) or ""
+    tallystick.usage(output_tokens=tokens)
     return {"role": "assistant", "content": content, **({"tool_calls": list(calls.values())} if calls else {})}
 
 

@@ -26,10 +26,9 @@ _CONTENT: Final = {
         ("[aria-label='Nodes'] td", "leader"),
     ),
     "agent": (
-        (".ts-timeline svg path[fill*='ts-link']", ""),
-        ("[aria-label='Lists'] .ts-entry", "tool:copy"),
-        ("[aria-label='Selected point'] .ts-heading", "Seq"),
-        ("[aria-label='Selected point'] .ts-value", "row-0"),
+        ("[aria-label='Status'] .ts-tag", ""),
+        ("[aria-label='Run'] .ts-text", ""),
+        ("[aria-label='State'] .ts-value", "row-0"),
     ),
 }
 """For each page, selectors and texts of the elements that must all be visible."""

@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import expect
 
 import tallystick
-from tallystick import Mutation, StepStatus, ops
+from tallystick import StepStatus
 from tallystick._model.digests import digest_of
 from tallystick._model.listings import PAUSES
 from tallystick.testing import LocalCluster
@@ -77,7 +77,7 @@ def written(agent):
 
 
 def show(tab, agent, **query):
-    return tab.open(paths.agent_path(agent.namespace, agent.name, **query))
+    return tab.open(paths.agent_path(agent.namespace, agent.name, tab="log", **query))
 
 
 def test_each_kind_of_question_is_answered_in_its_form(tab, client):
@@ -264,19 +264,6 @@ def test_a_large_state_is_edited_in_parts_and_exported(tab, client, tmp_path):
     command = [sys.executable, "-m", "tallystick_node.cli", "verify", "export", tmp_path / "export"]
     assert ": valid;" in subprocess.run(command, check=True, capture_output=True, text=True).stdout
     assert tab.context.request.get(download.value.url).status == 404
-
-
-def test_an_export_that_fails_leaves_no_file(tab, client):
-    agent = client.agent("gone")
-    agent.append_many([Mutation.of(ops.set("/n", 1))])
-    page = show(tab, agent)
-    dialog = begin(page, "Export")
-    expect(button(dialog, "Download")).to_be_visible()
-    agent.delete()
-    with page.expect_download() as download:
-        button(dialog, "Download").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("gone")
-    assert download.value.failure() is not None
 
 
 @pytest.fixture(scope="module")

@@ -16,10 +16,10 @@ import tallystick.sync
 from tallystick import ops
 from tallystick.testing import LocalCluster
 from tallystick.testing.ports import FreeAddresses
-from tallystick_node.console.paths import agent_path
+from tallystick_node.console.paths import agent_path, overview_path
 from tests.console.harness import Console, Tab
 from tests.console.test_actions import begin, button, finish
-from tests.console.test_agent_page import expect_seq, lists_of, point_of, show
+from tests.console.test_agent_page import expect_seq, lists_of, log_path, point_of, show
 from tests.wait import until_sync
 
 RELEASED = "d1c630b"
@@ -114,15 +114,42 @@ def test_with_the_right_to_read_each_write_is_refused_and_without_it_the_content
         admin.access.set(rules.document, expected=admin.access.get().revision)
 
 
+def test_buttons_of_runs_appear_only_with_their_right(guarded):
+    _, admin, tab = guarded
+    admin.agent("ann/queue").start("later", at=3600)
+    admin.agent("bob/queue").start("later", at=3600)
+    page = tab.open("/")
+    expect(page.get_by_role("region", name="Runs").get_by_role("link")).to_have_text(["ann/queue"])
+    rules = admin.access.get()
+    try:
+        for right, offered in (("read", []), ("send", ["Send a message"]), ("write", ["Send a message", "Cancel run"])):
+            grants = [*rules.document["grants"], {"to": ["ann"], "may": [right], "namespace": "crm"}]
+            admin.access.set(rules.document | {"grants": grants}, expected=admin.access.get().revision)
+            run = tab.open(agent_path("crm", "ann/queue")).get_by_role("region", name="Run", exact=True)
+            expect(run).to_contain_text("It waits for")
+            expect(run.get_by_role("button")).to_have_text(offered)
+    finally:
+        admin.access.set(rules.document, expected=admin.access.get().revision)
+
+
+def test_a_dialog_of_the_overview_closes_when_its_agent_is_erased(tab, client):
+    agent = fill(client, "customer")
+    dialog = begin(tab.open(overview_path(client.namespace)), "Answer customer")
+    expect(dialog).to_contain_text("A private question?")
+    agent.erase(wait_s=0)
+    expect(dialog).to_be_hidden()
+    until_sync(lambda: not is_in_page(tab.page, "private"))
+
+
 def test_an_outage_is_reported_once_and_the_page_continues_after_it(guarded):
     cluster, admin, tab = guarded
     agent = fill(admin, "ann/outage")
-    page = tab.open(agent_path("crm", agent.name))
+    page = tab.open(log_path("crm", agent.name))
     expect_seq(page, 6)
     cluster.kill("a")
     try:
         expect(alerts(page).first).to_contain_text("No node answers.")
-        expect(page.get_by_text("live", exact=True)).to_be_hidden()
+        expect(page.get_by_text("at the end", exact=True)).to_be_hidden()
         page.get_by_label("Select the mutation before").click()
         expect(point_of(page).get_by_text("No node answers.").first).to_be_attached()
         expect(alerts(page)).to_have_count(1)
@@ -133,6 +160,21 @@ def test_an_outage_is_reported_once_and_the_page_continues_after_it(guarded):
     agent.append(ops.set("/after", 1))
     expect(lists_of(page)).to_contain_text("set /after")
     expect(alerts(page)).to_have_count(0)
+
+
+def test_an_export_that_fails_leaves_no_file(guarded):
+    cluster, admin, tab = guarded
+    page = tab.open(agent_path("crm", fill(admin, "ann/export").name))
+    dialog = begin(page, "Export")
+    expect(button(dialog, "Download")).to_be_visible()
+    cluster.kill("a")
+    try:
+        with page.expect_download() as download:
+            button(dialog, "Download").click()
+        expect(dialog.get_by_role("alert")).to_contain_text("No node answers.")
+        assert download.value.failure() is not None
+    finally:
+        cluster.start("a")
 
 
 def test_removed_history_is_explained_and_an_erased_agent_leaves_the_page(tab, client):
@@ -146,13 +188,11 @@ def test_removed_history_is_explained_and_an_erased_agent_leaves_the_page(tab, c
         show(page, name)
         expect(part(page).get_by_role("tabpanel")).to_contain_text("private")
     dialog = begin(page, "Edit state")
-    dialog.get_by_role("textbox").fill('{"kept": 1}')
+    dialog.get_by_role("textbox").fill('{"private": 1}')
 
     agent.erase(wait_s=0)
     expect(page.get_by_text("This agent was deleted")).to_be_visible()
-    button(dialog, "Review changes").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("customer")
-    finish(dialog, "Cancel")
+    expect(dialog).to_be_hidden()
     until_sync(lambda: not is_in_page(page, "private"))
     assert list(client.agents()) == []
     tab.screenshots("agent-erased")
@@ -167,7 +207,7 @@ def test_a_state_of_the_largest_size_is_shown_compared_and_edited_in_parts(tab, 
     agent = client.agent("large")
     for number in range(16):
         agent.append(ops.set(f"/part{number:02}", ["x" * 1000] * 1044))  # 16 MiB less 23 KB in all
-    page = tab.open(agent_path(client.namespace, "large"))
+    page = tab.open(log_path(client.namespace, "large"))
     point = point_of(page)
     point.get_by_text("part15:").click()
     expect(point).to_contain_text("Show more (994 left)")

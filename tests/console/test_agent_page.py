@@ -11,6 +11,10 @@ from tests.console.harness import HOSTILE, HOSTILE_SHOWN
 from tests.wait import until_sync
 
 
+def log_path(*names, **query):
+    return agent_path(*names, tab="log", **query)
+
+
 def point_of(page):
     return page.get_by_role("region", name="Selected point")
 
@@ -37,7 +41,7 @@ def count_to(agent, number):
 
 
 def test_a_point_by_click_keyboard_and_address(tab, demo):
-    page = tab.open(agent_path(demo, "planner"))
+    page = tab.open(log_path(demo, "planner"))
     point = point_of(page)
     expect(point).to_contain_text('deadline: "3 March"')
     page.locator(".ts-timeline").get_by_text("quote-photos").click()
@@ -67,7 +71,7 @@ def test_a_point_by_click_keyboard_and_address(tab, demo):
 
 
 def test_the_keyboard_alone_reaches_each_control_and_shows_its_focus(tab, demo):
-    page = tab.open(agent_path(demo, "planner", seq=18))
+    page = tab.open(log_path(demo, "planner", seq=18))
     expect(lists_of(page).get_by_role("listitem")).to_have_count(12)
     expect(point_of(page).get_by_role("tabpanel")).to_contain_text("tasks: 3 items")
     page.locator(".ts-page").focus()
@@ -91,7 +95,7 @@ def test_the_keyboard_alone_reaches_each_control_and_shows_its_focus(tab, demo):
 
 
 def test_writers_reads_leases_and_branches(tab, demo):
-    page = tab.open(agent_path(demo, "planner", show="writers", list="leases"))
+    page = tab.open(log_path(demo, "planner", show="writers", list="leases"))
     point = point_of(page)
     expect(point.get_by_role("listitem").filter(has_text="deadline")).to_contain_text("editor · review")
     expect(lists_of(page).get_by_role("listitem")).to_contain_text(["released", "acquired"])
@@ -123,7 +127,7 @@ def test_knew_says_how_far_a_context_was_read_and_leads_there(tab, client):
             plan.flush()
             client.agent("a").append(ops.set("/n", number))
     until_sync(lambda: client.verify_contexts("plan").equal)
-    page = tab.open(agent_path(client.namespace, "a", seq=2, show="knew"))
+    page = tab.open(log_path(client.namespace, "a", seq=2, show="knew"))
     row = point_of(page).get_by_role("listitem")
     expect(row).to_contain_text("changed since, now at #")
     read, now = map(int, re.findall(r"#(\d+)", row.inner_text()))
@@ -137,13 +141,13 @@ def test_knew_says_how_far_a_context_was_read_and_leads_there(tab, client):
 
 
 def test_questions_and_unsettled_steps_have_their_buttons(tab, demo):
-    page = tab.open(agent_path(demo, "billing/refunds"))
+    page = tab.open(log_path(demo, "billing/refunds"))
     asked = page.get_by_role("region", name="Open questions").get_by_role("listitem")
     expect(asked).to_contain_text("Refund 240 EUR")
     expect(asked.get_by_role("button").first).to_be_visible()
     expect(page.get_by_text("lease held")).to_be_visible()
     tab.screenshots("agent-question")
-    tab.open(agent_path(demo, "billing/invoices", list="steps"))
+    tab.open(log_path(demo, "billing/invoices", list="steps"))
     step = lists_of(page).get_by_role("listitem").first
     expect(step).to_contain_text("pay-1043outcome unknown")
     expect(step.get_by_role("button", name="Settle")).to_be_visible()
@@ -165,7 +169,7 @@ def write(agent):
 def test_an_agent_with_runs_of_a_workflow(tab, client):
     agent = client.agent("writer")
     run = agent.start(write)
-    page = tab.open(agent_path(client.namespace, "writer"))
+    page = tab.open(log_path(client.namespace, "writer"))
     expect_seq(page, 1)
     expect(lists_of(page)).to_contain_text("No change")
     with client.worker(write):
@@ -178,7 +182,7 @@ def test_an_agent_with_runs_of_a_workflow(tab, client):
 
 def test_the_end_is_live_and_a_chosen_point_stays(tab, client):
     agent = client.agent("a/../b")
-    page = tab.open(agent_path(client.namespace, "a/../b"))
+    page = tab.open(log_path(client.namespace, "a/../b"))
     expect(page.get_by_text("has written nothing yet")).to_be_visible()
     count_to(agent, 3)
     expect_seq(page, 3)
@@ -207,7 +211,7 @@ def test_zoom_reads_more_detail(tab, client):
     for number in range(4):
         count_to(agent, 500)
         agent.checkpoint(f"part-{number}")
-    page = tab.open(agent_path(client.namespace, "long", seq=700))
+    page = tab.open(log_path(client.namespace, "long", seq=700))
     expect(page.get_by_text(re.compile(r"Seq 1 to 2,000, .* Zoom in to see all mutations"))).to_be_visible()
     tab.screenshots("agent-long")
     page.get_by_label("Zoom in on the selected point").click()
@@ -237,7 +241,7 @@ def test_logs_without_mutations(tab, client):
     agent = client.agent("a")
     count_to(agent, 3)
     agent.fork("empty", at=0)
-    page = tab.open(agent_path(client.namespace, "a", "empty", show="writers", zoom="5-9"))
+    page = tab.open(log_path(client.namespace, "a", "empty", show="writers", zoom="5-9"))
     expect(point_of(page)).to_contain_text("Before the first mutation")
     expect(point_of(page)).to_contain_text("The state has no parts")
     expect(page.get_by_role("region", name="Timeline")).to_contain_text("No mutations")
@@ -254,7 +258,7 @@ def test_checkpoints_are_read_by_page(tab, client):
     agent = client.agent("a")
     for number in range(14):
         agent.append(ops.set("/n", number), checkpoint=f"c{number}")
-    page = tab.open(agent_path(client.namespace, "a", list="checkpoints"))
+    page = tab.open(log_path(client.namespace, "a", list="checkpoints"))
     rows = lists_of(page).get_by_role("listitem")
     expect(rows).to_have_count(12)
     lists_of(page).get_by_label("Next page").click()
@@ -272,7 +276,7 @@ def test_stored_text_is_text(tab, client):
         agent.steps.begin("step")
         agent.steps.fail("step", 1, ValueError(HOSTILE))
     agent.checkpoint("end", metadata={HOSTILE: 1})
-    page = tab.open(agent_path(client.namespace, agent.name, seq=1))
+    page = tab.open(log_path(client.namespace, agent.name, seq=1))
     for words in (HOSTILE_SHOWN, "9223372036854775807", "1,000,000 characters", "4.9 KiB"):
         expect(point_of(page)).to_contain_text(words)
     page.locator(".ts-timeline").get_by_text("{a|<img").hover()
@@ -289,7 +293,7 @@ def test_a_session_of_a_framework_is_shown_as_a_conversation(tab, client):
     agent = client.agent("openai-agents/ann")
     for number, (role, words) in enumerate([("user", "Où est mon colis ?"), ("assistant", HOSTILE)]):
         agent.append(ops.append("/items", {f"{number:012}": {"role": role, "content": words}}), ops.increment("/count"))
-    page = tab.open(agent_path(client.namespace, agent.name))
+    page = tab.open(log_path(client.namespace, agent.name))
     point = point_of(page)
     for words in ("Conversation of OpenAI Agents SDK", "Où est mon colis ?", HOSTILE_SHOWN, "Stored state"):
         expect(point).to_contain_text(words)

@@ -14,10 +14,11 @@ from tallystick import ChangeKind, Mutation, ObservedContext, TallystickError, o
 from tallystick._model.step_names import readable_name
 from tallystick_node.console import formats, limits
 from tallystick_node.console.agent.knowledge import SourceChange, read_changes, read_knowledge, read_up_to
-from tallystick_node.console.agent.lists import read_attempts, read_outcome
+from tallystick_node.console.agent.lists import read_attempts
 from tallystick_node.console.agent.log_reads import read_backward, read_head
 from tallystick_node.console.agent.point_parts import read_writers
 from tallystick_node.console.agent.points import Selection, Zoom, find_point, parse_time
+from tallystick_node.console.agent.runs import read_outcome
 from tallystick_node.console.agent.timeline import marks_of
 from tests.console.harness import on_thread
 
@@ -229,7 +230,10 @@ def test_of_many_steps_the_open_ones_and_those_near_the_point_are_read(run, monk
         monkeypatch.setattr(limits, "AGENT_ITEMS", 4)
         attempts = await read_attempts(agent, head, head.seq)
         assert [step.name for step in attempts.every] == ["open", "s7", "s6", "s5", "s4"]
-        assert [await read_outcome(agent, step, head) for step in attempts.every[:2]] == ["", '{"n": 7}']
+        assert [(await read_outcome(agent, step.ended_seq, head)).text for step in attempts.every[:2]] == [
+            "",
+            '{"n": 7}',
+        ]
         assert [step.name for step in (await read_attempts(agent, head, 1)).every] == ["open", "s1", "s0"]
 
     run(test)

@@ -20,7 +20,7 @@ def test_the_html_has_the_content_as_text_and_needs_no_socket_to_show_it(browser
     with Console(endpoints, command=command) as console, Tab(browser, console) as tab:
         page = tab.page
         page.add_init_script("localStorage.setItem('tallystick-dark', true); WebSocket.prototype.send = () => {}")
-        page.goto(tab.base + agent_path(client.namespace, "odd"))
+        page.goto(tab.base + agent_path(client.namespace, "odd", tab="log"))
         for name in ("Lists", "Selected point"):
             expect(page.get_by_role("region", name=name)).to_contain_text(HOSTILE_SHOWN[:40])
         expect(page.locator(".ts-value")).to_contain_text(":key")

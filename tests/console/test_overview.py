@@ -36,7 +36,7 @@ def test_it_shows_questions_agents_contexts_and_nodes(tab, demo, cluster):
         expect(tile(page, state)).to_have_text(re.compile(f"^{number}{state}"))
     expect(part(page, "Open questions").get_by_role("button", name="Answer")).to_have_count(2)
     expect(names(page)).to_have_count(12)
-    expect(names(page).first).to_have_attribute("href", re.compile("invoices&list=steps$"))  # has the unsettled step
+    expect(names(page).first).to_have_attribute("href", re.compile("invoices$"))
     expect(part(page, "Contexts").get_by_role("link")).to_have_text(["launch-plan"])
     leader = part(page, "Nodes").get_by_role("row").filter(has_text="leader").get_by_role("cell")
     expect(leader).to_have_text([cluster.wait_for_leader(), "leader", *[re.compile(r"\d")] * 2, re.compile("free")])

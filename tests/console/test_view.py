@@ -74,3 +74,32 @@ def test_waiting_for_reads_includes_those_that_they_start_and_has_a_limit():
             tab.delete()
 
     simulate(scenario)
+
+
+def test_a_watch_causes_a_read_soon_after_an_event_and_few_reads_for_many():
+    async def scenario(cluster):
+        async with Clients(cluster.connect, "demo") as clients:
+            tab, reads = Client(ui.page("")), []
+
+            async def read():
+                reads.append(1)
+
+            with tab:
+                view = View(clients, Settings("", "demo", "", read_only=False), PageArguments(**NO_ARGUMENTS))
+                job = view.keep(read)
+                view.watch(lambda _: job.soon(), agent="a")
+            await asyncio.sleep(5)
+            reads.clear()
+            await view.client.agent("other").record("event")
+            await asyncio.sleep(60)
+            assert reads == []
+            await view.client.agent("a").record("event")
+            await asyncio.sleep(0.1)
+            assert len(reads) == 1
+            for _ in range(100):
+                await view.client.agent("a").record("event")
+                await asyncio.sleep(0.01)
+            assert 2 <= len(reads) <= 4
+            tab.delete()
+
+    simulate(scenario)

@@ -74,7 +74,7 @@ async def _serve(
         from tallystick_node.console.server import serve
         from tallystick_node.console.view import Settings
 
-        settings = Settings(connection.endpoints, connection.namespace, actor, read_only)
+        settings = Settings(connection.endpoints, connection.namespace, actor, read_only, connection.tls is not None)
         check = asyncio.create_task(_prepare(clients.acquire(connection.namespace)))
         try:
             await serve(listener, clients, settings, announce, open_browser=open_browser)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager
 from typing import Self, TypeVar
 
-from tallystick import Client
+from tallystick import Client, Reason, Unavailable
 from tallystick_node.console import limits
 
 T = TypeVar("T")
@@ -55,3 +55,13 @@ async def first_items(listing: AsyncGenerator[T, None], limit: int) -> tuple[lis
                 return items, True
             items.append(item)
     return items, False
+
+
+@contextmanager
+def unless_too_old() -> Iterator[None]:
+    """Leave the block quietly if the nodes run a version without the call that it makes."""
+    try:
+        yield
+    except Unavailable as error:
+        if error.reason is not Reason.BEHIND:
+            raise

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, TallystickError
+from tallystick import JSON, Compacted, Denied, Invalid, NoLeader, PayloadRef, Reason, StopReason, TallystickError
 from tallystick._util.printable import printable
 from tallystick._util.printable import size as size
 from tallystick_node.console import limits
 
 _RANDOM_END: Final = re.compile(r"#[0-9a-f]{6,}$")
 _AGE_UNITS: Final = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
+
+STOP_REASONS: Final = {
+    StopReason.PAUSED: "paused",
+    StopReason.UNKNOWN_OUTCOME: "a step's outcome is unknown",
+    StopReason.STEP_FAILED: "a step failed",
+    StopReason.LEASE_EXPIRED: "its lease expired",
+    StopReason.RUN_UNFINISHED: "its run did not finish",
+}
 
 
 def visible(text: str, max_chars: int = limits.TEXT_CHARS) -> str:
@@ -82,6 +91,41 @@ def holder(name: str, max_chars: int = limits.LINE_CHARS) -> str:
 def count(number: int, noun: str) -> str:
     """Return for example "1 agent" or "1,200 agents"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def sentence(words: str) -> str:
+    """Return words with a capital letter and a full stop; "" for none."""
+    return f"{words[0].upper()}{words[1:]}." if words else ""
+
+
+def arguments(args: Sequence[JSON], named: Mapping[str, JSON]) -> str:
+    """Return the start of the arguments of a call, as in its code."""
+    given = [("", each) for each in args] + [(f"{line(name)}=", each) for name, each in named.items()]
+    words = ", ".join(name + brief(each, limits.TEXT_CHARS) for name, each in given[: limits.VALUE_CHILDREN])
+    return line(words, limits.TEXT_CHARS)
+
+
+def amount(number: float) -> str:
+    """Return a figure of usage, such as "12,400" or "0.0021"."""
+    if number == int(number) or abs(number) >= 1000:
+        return f"{number:,.0f}"
+    return f"{number:.2f}" if abs(number) >= 1 else f"{number:.3g}"
+
+
+def usage(figures: Mapping[str, float]) -> str:
+    """Return for example "1,200 input_tokens, 0.02 dollars"."""
+    return line(", ".join(f"{amount(number)} {name}" for name, number in figures.items()))
+
+
+def duration(milliseconds: float) -> str:
+    """Return for example "40 ms", "2.5 s" or "3 min 20 s"."""
+    if milliseconds < 1000:
+        return f"{max(int(milliseconds), 0)} ms"
+    seconds = milliseconds / 1000
+    for (unit, length), (smaller, part) in itertools.pairwise(_AGE_UNITS):
+        if seconds >= length:
+            return f"{int(seconds // length)} {unit} {int(seconds % length // part)} {smaller}"
+    return f"{seconds:.1f} s"
 
 
 def ago(time: datetime, now: datetime | None = None) -> str:

@@ -19,6 +19,9 @@ FIRST_READS_S: Final = 0.4
 REFRESH_S: Final = 1.0
 """Shortest pause between two reads of a live part of a page."""
 
+QUIET_S: Final = 10.0
+"""Time after which a part that follows a watch reads again without an event, since ages and rights change too."""
+
 RETRY_S: Final = 2.0
 """Pause before a part of a page reads again after an error."""
 
@@ -28,8 +31,26 @@ REFUSED_RETRY_S: Final = 15.0
 AGENT_ROWS: Final = 12
 """Rows in one page of a list on the agent page."""
 
+AGENT_RUNS: Final = 100
+"""Runs of workflows that the agent page lists: the newest."""
+
+RUN_ROWS: Final = 5
+"""Runs in one page of that list."""
+
+RUN_PAGES: Final = 10
+"""Requests for one list of runs."""
+
+RUN_CALLS: Final = 10_000
+"""Steps of one run that are read."""
+
+RUN_STEPS: Final = 50
+"""Steps of one run that are shown: the newest, and as many earlier ones without a result. Also its children."""
+
+OUTPUT_CHARS: Final = 8000
+"""Characters shown of the output of a run: the last."""
+
 CONVERSATION_MESSAGES: Final = 100
-"""The newest messages of a framework's thread or session that the agent page shows."""
+"""The newest messages of a conversation that the agent page shows."""
 
 AGENT_ITEMS: Final = 1000
 """Steps, questions, recorded reads and members of a state that the agent page reads, of each."""
@@ -86,7 +107,7 @@ DOWNLOAD_WAIT_S: Final = 30.0
 """Time for the browser to begin the download of an export."""
 
 SLOW_REFRESH_S: Final = 3.0
-"""Pause between two reads of the lists of namespaces and contexts."""
+"""Pause between two reads of the namespaces, and of runs, whose queues have no watch."""
 
 LONGEST_PAUSE_S: Final = 10.0
 """A live part whose read is slow pauses three times as long as the read took, but at most this long."""
@@ -99,6 +120,15 @@ AGENTS: Final = 25
 
 EARLIER_PAGES: Final = 1000
 """Pages of agents that "Previous" goes back through; before them it goes to the first."""
+
+OVERVIEW_RUNS: Final = 5
+"""Failed, queued and active runs, schedules, and workflows without a worker that the overview shows, of each."""
+
+OVERVIEW_GRANTS: Final = 8
+"""Names and prefixes in the console's grants whose runs and schedules the overview reads."""
+
+COUNTED_RUNS: Final = 1000
+"""Failed, queued and active runs, and schedules, that the overview reads, of each."""
 
 QUESTIONS: Final = 10
 """Open questions in the overview: the oldest."""

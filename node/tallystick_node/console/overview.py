@@ -1,4 +1,4 @@
-"""The overview page of a namespace: its questions, agents and contexts, and the nodes of the cluster."""
+"""The overview page of a namespace: its questions, runs, agents and contexts, and the nodes of the cluster."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from tallystick import (
     Question,
     Reason,
     Role,
-    StopReason,
     Unavailable,
 )
 from tallystick.errors import REASONS
 from tallystick_node.console import limits, paths
 from tallystick_node.console.actions import answer_button
 from tallystick_node.console.clients import first_items
-from tallystick_node.console.formats import ago, clock, count, holder, line, size
+from tallystick_node.console.formats import STOP_REASONS, ago, clock, count, holder, line, size
+from tallystick_node.console.overview_runs import WorkCards
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import JsonValue, KeyedRows, Notice, card, link, muted, search_field, text, title
 
@@ -59,19 +59,11 @@ _COUNTING: Final = "Still counting: some agents are missing."
 
 _TONES: Final = {
     Activity.WAITING: "ts-warn",
-    Activity.WORKING: "ts-good",
+    Activity.WORKING: "ts-busy",
     Activity.STOPPED: "ts-bad",
     Activity.IDLE: "",
 }
 """The class of each state, in the order in which they are shown."""
-
-_STOP_REASONS: Final = {
-    StopReason.PAUSED: "paused",
-    StopReason.UNKNOWN_OUTCOME: "a step's outcome is unknown",
-    StopReason.STEP_FAILED: "a step failed",
-    StopReason.LEASE_EXPIRED: "its lease expired",
-    StopReason.RUN_UNFINISHED: "its run did not finish",
-}
 
 _NODE_COLUMNS: Final = (("node", "Node", "left"), ("role", "Role", "left"), ("lag", "Lag", "right"),
                    ("rate", "Writes/s", "right"), ("used", "Disk", "right"))  # fmt: skip
@@ -91,11 +83,17 @@ def overview_page(view: View) -> None:
     _draw_namespaces(view)
     with ui.element().classes("ts-columns ts-overview"):
         with ui.element().classes("ts-stack"):
-            _QuestionsCard(view)
-            _AgentsCard(view)
+            questions, work, agents = _QuestionsCard(view), WorkCards(view), _AgentsCard(view)
         with ui.element().classes("ts-stack"):
-            _ContextsCard(view)
+            work.draw_schedules()
+            contexts = _ContextsCard(view)
             _draw_nodes(view)
+
+    def on_event(_: object) -> None:
+        for part in (questions, work, agents, contexts):
+            part.job.soon()
+
+    view.watch(on_event)
 
 
 def _draw_namespaces(view: View) -> None:
@@ -143,7 +141,7 @@ class _QuestionsCard:
         self._view = view
         self._ages: dict[tuple[str, str], ui.label] = {}
         with card("Open questions") as self._card:
-            view.keep(self._read, every_s=limits.REFRESH_S)
+            self.job = view.keep(self._read, every_s=limits.QUIET_S)
             self._rows = KeyedRows(self._draw)
             self._remark = muted("Loading…").classes("ts-remark")
 
@@ -191,7 +189,7 @@ class _AgentsCard:
         self._earlier: deque[str] = deque(maxlen=limits.EARLIER_PAGES)
         self._next_after = ""
         with card("Agents"):
-            self._job = view.keep(self._read, every_s=limits.REFRESH_S)
+            self.job = view.keep(self._read, every_s=limits.QUIET_S)
             self._caveat = muted("")
             with ui.element().classes("ts-counts").props('role=group aria-label="Filter by state"') as self._tiles:
                 self._counts = {state: self._draw_count(state) for state in _TONES}
@@ -243,7 +241,7 @@ class _AgentsCard:
         self._after, self._next_after = after, ""
         state, prefix, _ = self._choice
         self._view.set_query(state=None if state is None else state.name.lower(), prefix=prefix, after=after)
-        self._job.again()
+        self.job.again()
 
     async def _read(self) -> None:
         choice = self._choice
@@ -252,7 +250,7 @@ class _AgentsCard:
             self._show_counts(page)
             self._show_rows(page)
         if not page.is_complete:
-            self._job.again()
+            self.job.again()
 
     def _show_counts(self, page: _AgentPage) -> None:
         self._caveat.text = _TOO_OLD if page.counts is None else _COUNTING
@@ -266,10 +264,7 @@ class _AgentsCard:
 
     def _show_rows(self, page: _AgentPage) -> None:
         view = self._view
-        rows = [
-            {**row, "href": view.href(paths.agent_path(view.namespace, row["name"], list=row.get("list")))}
-            for row in page.rows
-        ]
+        rows = [{**row, "href": view.href(paths.agent_path(view.namespace, row["name"]))} for row in page.rows]
         if rows != self._table.rows:
             self._table.rows = rows
         self._table.visible, self._remark.visible = bool(rows), not rows and page.is_complete
@@ -284,7 +279,6 @@ class _AgentPage:
     """A page of agents.
 
     Attributes:
-        rows: `list` names the tab of the agent's page that shows why it stopped.
         counts: None if the nodes are too old to count; the rows then have no state.
         next_after: the start of the next page; "" if this is the last.
         is_complete: False while the node is still counting.
@@ -304,11 +298,7 @@ async def read_agents(client: Client, state: Activity | None, prefix: str, after
         if error.reason is not Reason.BEHIND:
             raise
         return await _read_from_older_nodes(client, prefix, after)
-    rows = [
-        _agent_row(each.name, each.activity, each.seq, each.time, _agent_detail(each))
-        | ({"list": "steps"} if each.stop_reason in (StopReason.UNKNOWN_OUTCOME, StopReason.STEP_FAILED) else {})
-        for each in found.agents
-    ]
+    rows = [_agent_row(each.name, each.activity, each.seq, each.time, _agent_detail(each)) for each in found.agents]
     return _AgentPage(rows, found.counts, found.next_after, found.is_complete)
 
 
@@ -332,7 +322,7 @@ def _agent_detail(agent: AgentSummary) -> str:
         return count(agent.questions, "question")
     if agent.stop_reason is None:
         return _held_by(agent.holder)
-    return _STOP_REASONS[agent.stop_reason] + (f": {line(agent.error)}" if agent.error else "")
+    return STOP_REASONS[agent.stop_reason] + (f": {line(agent.error)}" if agent.error else "")
 
 
 def _held_by(name: str) -> str:
@@ -357,8 +347,8 @@ class _ContextsCard:
     def __init__(self, view: View) -> None:
         self._view = view
         with card("Contexts"):
-            job = view.keep(self._read, every_s=limits.SLOW_REFRESH_S)
-            self._search = search_field("Context name begins with", "", job.again)
+            self.job = view.keep(self._read, every_s=limits.QUIET_S)
+            self._search = search_field("Context name begins with", "", self.job.again)
             self._search.visible = False
             self._rows = KeyedRows(self._draw)
             self._remark = muted("Loading…").classes("ts-remark")

@@ -24,8 +24,8 @@ from weakref import WeakSet
 from nicegui import PageArguments, background_tasks, ui
 from starlette.datastructures import QueryParams
 
-from tallystick import Denied, TallystickError
-from tallystick_node.console import limits, paths
+from tallystick import Caller, Denied, Event, TallystickError
+from tallystick_node.console import limits, paths, rights
 from tallystick_node.console.clients import Clients
 from tallystick_node.console.widgets import Notice
 
@@ -40,6 +40,7 @@ class Settings:
     namespace: str
     actor: str
     read_only: bool
+    has_tls: bool = False
 
 
 class View:
@@ -66,6 +67,7 @@ class View:
         self._arguments = arguments
         self._jobs: WeakSet[Job] = WeakSet()
         self._is_closed = False
+        self._caller: tuple[float, Caller | None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._on_close: list[Callable[[], object]] = [lambda: clients.release(self.namespace)]
         self.root = _Root(self._close).classes("ts-page")
@@ -97,6 +99,48 @@ class View:
         job = Job(self, read, every_s, notice or Notice())
         self._jobs.add(job)
         return job
+
+    def watch(
+        self, on_event: Callable[[Event | None], object], *, agent: str | None = None, prefix: str = ""
+    ) -> asyncio.Task[Any]:
+        """Call a function after events of an agent, or of all agents with a prefix. Errors are left to the reads.
+
+        The function gets every event of one agent. A watch of many rests after each event, since a busy namespace would
+        flood the console. The function gets None whenever events may have been missed.
+        """
+
+        async def follow() -> None:
+            # A watch doesn't say when it has begun, and events before that are missed.
+            begun = asyncio.get_running_loop().call_later(limits.REFRESH_S, on_event, None)
+            events = self.client.watch(agent=agent, prefix=prefix or None, timeout_s=limits.RETRY_S)
+            try:
+                async with contextlib.aclosing(events):
+                    async for event in events:
+                        on_event(event)
+                        if agent is None:
+                            return
+            finally:
+                begun.cancel()
+
+        async def repeat() -> None:
+            while True:
+                pause_s = limits.REFRESH_S
+                try:
+                    await follow()
+                except TallystickError as error:
+                    on_event(None)
+                    pause_s = _pause_after(error)
+                await asyncio.sleep(pause_s)
+
+        return self.spawn(repeat())
+
+    async def caller(self) -> Caller | None:
+        """Return the console's identity and grants, for `rights.py`. They are read at most every `REFUSED_RETRY_S`."""
+        if not self.settings.has_tls:  # It has no identity then, and nodes would log each request for one.
+            return None
+        if self._caller is None or time.monotonic() - self._caller[0] > limits.REFUSED_RETRY_S:
+            self._caller = time.monotonic(), await rights.read_caller(self.client)
+        return self._caller[1]
 
     async def wait_for_reads(self, timeout_s: float) -> None:
         """Return once no read of `keep` is due or in progress, at the latest after `timeout_s`."""
@@ -139,7 +183,7 @@ class Job:
     ) -> None:
         self.notice = notice
         self._read, self._every_s = read, every_s
-        self._wanted = asyncio.Event()
+        self._wanted, self._is_old = asyncio.Event(), asyncio.Event()
         self._is_reading = True
         self._task = view.spawn(self._repeat())
 
@@ -151,6 +195,11 @@ class Job:
     def again(self) -> None:
         """Read again now, or after the read that is in progress. Several calls meanwhile count as one."""
         self._wanted.set()
+        self._is_old.set()
+
+    def soon(self) -> None:
+        """Read again after a short rest, so that many events don't keep the job busy all the time."""
+        self._is_old.set()
 
     def cancel(self) -> None:
         """End the job."""
@@ -159,28 +208,33 @@ class Job:
     async def _repeat(self) -> None:
         while not self.notice.is_deleted:
             self._wanted.clear()
+            self._is_old.clear()
             self._is_reading = True
-            pause_s = await self._read_once()
+            rest_s, pause_s = await self._read_once()
             self._is_reading = False
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._wanted.wait()
+            for event, timeout_s in ((self._wanted, rest_s), (self._is_old, pause_s and max(pause_s - rest_s, 0))):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(timeout_s):
+                        await event.wait()
 
-    async def _read_once(self) -> float | None:
-        """Return the pause before the next read."""
+    async def _read_once(self) -> tuple[float, float | None]:
+        """Return the pauses before the next read: after `soon`, and without it."""
         started = time.monotonic()
         try:
             await self._read()
         except TallystickError as error:
             self.notice.show(error)
-            return limits.REFUSED_RETRY_S if isinstance(error, Denied) else limits.RETRY_S
+            return _pause_after(error), _pause_after(error)
         except Exception:
             self.notice.show("This part failed. The terminal of the console has the error. Reload to try again.")
             raise
         self.notice.clear()
-        if self._every_s is None:
-            return None
-        return max(self._every_s, min(3 * (time.monotonic() - started), limits.LONGEST_PAUSE_S))
+        rest_s = min(3 * (time.monotonic() - started), limits.LONGEST_PAUSE_S)
+        return max(rest_s, limits.REFRESH_S), self._every_s
+
+
+def _pause_after(error: TallystickError) -> float:
+    return limits.REFUSED_RETRY_S if isinstance(error, Denied) else limits.RETRY_S
 
 
 class _Root(ui.element):

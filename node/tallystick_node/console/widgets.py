@@ -17,7 +17,15 @@ from tallystick.history import StateChange
 from tallystick_node.console import formats, limits
 from tallystick_node.console.formats import explain, visible
 
-Tone = Literal["", "good", "warn", "bad"]
+Tone = Literal["", "good", "warn", "bad", "busy"]
+
+TONES: Final[Mapping[str, Tone]] = {
+    **dict.fromkeys(("running", "working"), "busy"),
+    **dict.fromkeys(("waiting", "paused", "unfinished", "interrupted", "outcome unknown"), "warn"),
+    **dict.fromkeys(("failed", "stopped"), "bad"),
+    "done": "good",
+}
+"""The colour for each status of an agent, a run or a step. The others are grey."""
 
 T = TypeVar("T")
 
@@ -55,6 +63,18 @@ def link(stored: str, path: str) -> ui.link:
 def tag(words: str, tone: Tone = "") -> ui.label:
     """Draw a word or two on a coloured ground."""
     return ui.label(formats.line(words)).classes(f"ts-tag ts-{tone}" if tone else "ts-tag")
+
+
+def status_tag(status: str) -> ui.label:
+    """Draw a status in its colour."""
+    return tag(status, TONES.get(status, ""))
+
+
+def folded(summary: str, max_chars: int = limits.LINE_CHARS) -> ui.element:
+    """Draw a line that a click unfolds, for `with`. With the class `ts-clamped`, it is the line itself that unfolds."""
+    with ui.element("details").classes("ts-folded") as details:
+        TextElement(tag="summary", text=formats.line(summary, max_chars)).classes("ts-text")
+    return details
 
 
 def title(stored: str) -> TextElement:
@@ -134,7 +154,9 @@ class KeyedRows(Generic[T]):
                 del self._rows[key]
         for index, (key, item) in enumerate(items.items()):
             if key not in self._rows:
-                with self.box, ui.element().props("role=listitem") as row:
+                with self.box, ui.element() as row:
+                    if "role" in self.box.props:
+                        row.props("role=listitem")
                     self._draw(item)
                 self._rows[key] = item, row
             row = self._rows[key][1]

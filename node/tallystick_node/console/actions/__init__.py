@@ -1,4 +1,4 @@
-"""The actions of a person: answer, pause, edit, settle, fork, roll back and export. Pages place the buttons below.
+"""The actions of a person: such as answer, cancel, pause, edit and export. Pages place the buttons below.
 
 Each `*_dialog.py` draws its dialogs in the frame of `dialog.py`, and sends what the person decides.
 """
@@ -12,7 +12,7 @@ from nicegui import ui
 
 from tallystick import Agent, Question, Step
 from tallystick_node.console import formats, limits
-from tallystick_node.console.actions import agent_dialog, answer_dialog, state_dialog
+from tallystick_node.console.actions import agent_dialog, answer_dialog, run_dialog, state_dialog
 from tallystick_node.console.actions.dialog import PAUSES, ActionDialog, open_dialog
 from tallystick_node.console.view import View
 from tallystick_node.console.widgets import muted, tag
@@ -31,10 +31,10 @@ def agent_actions(view: View, agent: Agent, point: Callable[[], int | None]) -> 
             muted("This console was started with --read-only, so it changes nothing.")
         else:  # without a handler on the server, no message of a browser can write
             _pause_button(view, agent)
-            _button(view, "Edit state", partial(state_dialog.edit, agent))
-            _button(view, "Fork", lambda dialog: agent_dialog.fork(agent, point(), dialog))
-            _button(view, "Roll back", lambda dialog: state_dialog.roll_back(agent, point(), dialog))
-        _button(view, "Export", partial(agent_dialog.export, agent))
+            _button(view, agent.name, "Edit state", partial(state_dialog.edit, agent))
+            _button(view, agent.name, "Fork", lambda dialog: agent_dialog.fork(agent, point(), dialog))
+            _button(view, agent.name, "Roll back", lambda dialog: state_dialog.roll_back(agent, point(), dialog))
+        _button(view, agent.name, "Export", partial(agent_dialog.export, agent))
 
 
 def answer_button(view: View, question: Question) -> None:
@@ -42,19 +42,42 @@ def answer_button(view: View, question: Question) -> None:
     if view.read_only:
         muted("Read-only: answer with `tallystick answer`.").classes("ts-small ts-aside")
         return
-    button = _button(view, "Answer", partial(answer_dialog.answer, question)).props(remove="outline")
+    button = _button(view, question.agent, "Answer", partial(answer_dialog.answer, question)).props(remove="outline")
     button.props["aria-label"] = f"Answer {formats.line(question.agent)}"
+
+
+def run_buttons(
+    view: View, agent: Agent, run_id: str, status: str, rights: frozenset[str], on_done: Callable[[], object]
+) -> None:
+    """Draw the buttons for the run of a workflow, as far as its status and the console's rights allow them."""
+    actions: dict[str, _Action] = {}
+    if rights & {"write", "send"}:
+        actions["Send a message"] = partial(run_dialog.send, agent)
+    if "write" in rights and status == "failed":
+        actions["Retry"] = partial(run_dialog.retry, agent, run_id)
+    elif "write" in rights and status not in ("done", "cancelled"):
+        actions["Cancel run"] = partial(run_dialog.cancel, agent, run_id)
+
+    async def act(action: _Action, dialog: ActionDialog) -> str:
+        outcome = await action(dialog)
+        on_done()
+        return outcome
+
+    for label, action in () if view.read_only else actions.items():
+        _button(view, agent.name, label, partial(act, action))
 
 
 def settle_button(view: View, agent: Agent, step: Step) -> None:
     """Draw the button that ends a step without a result."""
     if not view.read_only:
-        button = _button(view, "Settle", partial(agent_dialog.settle, agent, step))
+        button = _button(view, agent.name, "Settle", partial(agent_dialog.settle, agent, step))
         button.props["aria-label"] = f"Settle {formats.line(step.name)}"
 
 
-def _button(view: View, label: str, action: _Action) -> ui.button:
-    return ui.button(label, on_click=lambda: open_dialog(view, action)).props('outline dense no-wrap padding="2px 8px"')
+def _button(view: View, agent: str, label: str, action: _Action) -> ui.button:
+    return ui.button(label, on_click=lambda: open_dialog(view, agent, action)).props(
+        'outline dense no-wrap padding="2px 8px"'
+    )
 
 
 def _pause_button(view: View, agent: Agent) -> None:
@@ -72,5 +95,5 @@ def _pause_button(view: View, agent: Agent) -> None:
 
     state = tag("", "warn")
     state.visible = False
-    button = _button(view, "Pause", toggle)
+    button = _button(view, agent.name, "Pause", toggle)
     view.keep(show, every_s=limits.REFRESH_S)

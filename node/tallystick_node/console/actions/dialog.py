@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import weakref
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Final, TypeVar
 
 from nicegui import app, ui
 
-from tallystick import Agent, Reason, TallystickError, Undecided
+from tallystick import Agent, DeletedEvent, Reason, TallystickError, Undecided
 from tallystick_node.console import formats, limits
 from tallystick_node.console.actions.pauses import Pauses
 from tallystick_node.console.actions.refusal import NotSent
@@ -36,7 +35,8 @@ _ADVICE: Final = {
 }
 """In place of the client's advice, which is for programs."""
 
-_busy_views: Final[weakref.WeakSet[View]] = weakref.WeakSet()
+_open: Final[dict[View, ActionDialog]] = {}
+"""The dialog of each page that has one."""
 
 
 def name_of(agent: Agent) -> str:
@@ -44,15 +44,23 @@ def name_of(agent: Agent) -> str:
     return formats.line(agent.name if agent.branch == "main" else f"{agent.name} (branch {agent.branch})")
 
 
-def open_dialog(view: View, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
-    """Run an action in a new dialog, unless the page has one. The action returns a sentence on what it did."""
-    if view in _busy_views:
+def open_dialog(view: View, agent: str, action: Callable[[ActionDialog], Awaitable[str]]) -> None:
+    """Run an action on an agent in a new dialog, unless the page has one. It returns a sentence on what it did."""
+    if view in _open:
         return
-    _busy_views.add(view)
     with view.root:  # the row of the button may be drawn again meanwhile
         holder = ui.element().classes("hidden")
     with holder:
-        view.spawn(ActionDialog(view, holder).run(action))
+        _open[view] = dialog = ActionDialog(view, holder)
+        watch = view.watch(lambda event: dialog.drop() if isinstance(event, DeletedEvent) else None, agent=agent)
+        task = view.spawn(dialog.run(action))
+    task.add_done_callback(lambda _: (_open.pop(view), watch.cancel()))
+
+
+def drop_dialog(view: View) -> None:
+    """Close the dialog of a page, if it has one, because its agent is gone."""
+    if view in _open:
+        _open[view].drop()
 
 
 class ActionDialog:
@@ -91,9 +99,17 @@ class ActionDialog:
         finally:
             self._task = None
             self._release()
-            _busy_views.discard(self.view)
             if not self._dialog.is_deleted:
                 self._dialog.close()
+
+    def drop(self) -> None:
+        """End the action and remove all that it has shown, since the agent may have been erased."""
+        if self._task is not None and not self._task.cancelling():
+            self._stop()
+            self.body.clear()
+            self.notice.clear()
+            with self.view.root:
+                ui.notify("The dialog was closed, because its agent was deleted or may no longer be read.")
 
     def title(self, question: str) -> None:
         """Set the heading."""
@@ -114,12 +130,12 @@ class ActionDialog:
         self._inputs.append(made)
         return made
 
-    async def ask(self, choices: Mapping[str, Callable[[], Awaitable[T]]]) -> T:
+    async def ask(self, choices: Mapping[str, Callable[[], Awaitable[T]]], *, back: str = "Cancel") -> T:
         """Offer buttons, the main one last. Call the chosen function until it returns, and show its errors.
 
-        After `Undecided`, only the same can be sent again.
+        After `Undecided`, only the same can be sent again. `back` is the label of the button that closes the dialog.
         """
-        self._cancel.text = "Cancel" if choices else "Close"
+        self._cancel.text = back if choices else "Close"
         self.set_status("", may_close=True)
         is_undecided = False
         while True:

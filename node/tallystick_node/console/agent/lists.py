@@ -8,12 +8,13 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TypeAlias
 
-from tallystick import Agent, Checkpoint, LeaseChange, NotFound, Step, StepStatus, TimelineStep
+from tallystick import Agent, Checkpoint, LeaseChange, NotFound, StepStatus, TimelineStep
 from tallystick._model.step_names import is_error, readable_name, run_step_of
 from tallystick_node.console import formats, limits, paths
 from tallystick_node.console.actions import settle_button
-from tallystick_node.console.agent.log_reads import Head, read_mutation, read_range
-from tallystick_node.console.agent.rows import Pages, Row, Rows, author, member, summary
+from tallystick_node.console.agent.log_reads import Head, read_range
+from tallystick_node.console.agent.rows import Pages, Row, Rows, byline, summary
+from tallystick_node.console.agent.runs import Outcome, is_running, read_outcome
 from tallystick_node.console.agent.visit import Visit
 
 Listing: TypeAlias = tuple[list[Row], str]
@@ -52,7 +53,7 @@ class LogList:
     async def _draw(self, head: Head) -> None:
         first, last = self._window()
         rows = [
-            Row(summary(each), f"{author(each)} · {formats.clock(each.time)}", each.seq)
+            Row(summary(each), byline(each), each.seq)
             for each in reversed(await read_range(self._visit.agent, first, last))
         ]
         remark = f"Seq {first:,} to {last:,} of {head.seq:,}." if rows else "No mutations."
@@ -67,7 +68,7 @@ class StepList:
 
     def __init__(self, visit: Visit, is_shown: Callable[[], bool]) -> None:
         self._visit, self._pages = visit, Pages()
-        self._outcomes: dict[TimelineStep, str] = {}
+        self._outcomes: dict[TimelineStep, Outcome] = {}
         visit.follow(lambda: (visit.head, self._pages.start, visit.seq) if is_shown() else None, self._draw)
         self._rows = Rows(visit.select, self._turn)
 
@@ -79,7 +80,9 @@ class StepList:
         agent = self._visit.agent
         attempts = await read_attempts(agent, head, self._visit.seq)
         page = attempts.every[self._pages.window(len(attempts.every))]
-        self._outcomes = {step: self._outcomes.get(step) or await read_outcome(agent, step, head) for step in page}
+        self._outcomes = {
+            step: self._outcomes.get(step) or await read_outcome(agent, step.ended_seq, head) for step in page
+        }
         rows = [await self._row(step, head, is_open=step in attempts.open) for step in page]
         remark = ""
         if (seqs := attempts.seqs) is not None:
@@ -92,7 +95,9 @@ class StepList:
         attempt = f"attempt {step.attempt}" if step.attempt > 1 else ""
         begun = formats.clock(datetime.fromtimestamp(step.begun_unix_ms / 1000, UTC))
         note = " · ".join(filter(None, (begun, took, attempt)))
-        row = Row(readable_name(step.name), note, step.ended_seq or step.begun_seq, self._outcomes[step])
+        row = Row(
+            readable_name(step.name), note, step.ended_seq or step.begun_seq, formats.line(self._outcomes[step].text)
+        )
         if step.status is StepStatus.COMPLETED and is_error(step.name):
             return replace(row, tag="ended the run", tone="bad")
         if step.status is not StepStatus.BEGUN:
@@ -100,7 +105,7 @@ class StepList:
         if not is_open:
             return replace(row, tag="no result, tried again")
         current = await self._visit.agent.steps.get(step.name)
-        if _is_running(current, head):
+        if is_running(current, head):
             return replace(row, tag="running")
         if run_step_of(step.name) is not None:  # nobody needs to decide, and a made-up result would be used
             return replace(row, tag="no result, a restart repeats it")
@@ -197,7 +202,7 @@ async def branch_rows(visit: Visit, head: Head) -> Listing:
     for each in sorted(head.branches, key=lambda each: bool(each.parent)):
         origin = f"From {each.parent} at seq {each.fork_seq:,}, ends" if each.parent else "Ends"
         note = f"{origin} at seq {each.seq:,} · {formats.clock(each.time)}"
-        path = paths.agent_path(visit.view.namespace, each.agent, each.name)
+        path = paths.agent_path(visit.view.namespace, each.agent, each.name, list="branches")
         rows.append(Row(each.name, note, tag="shown" if each.name == head.branch.name else "", path=path))
     return rows, ""
 
@@ -227,19 +232,3 @@ async def read_attempts(agent: Agent, head: Head, near: int) -> _Attempts:
     waiting = frozenset(timeline.open_steps)
     every = sorted({*timeline.steps, *waiting}, key=lambda step: (step not in waiting, -step.begun_seq))
     return _Attempts(every, waiting, seqs)
-
-
-async def read_outcome(agent: Agent, step: TimelineStep, head: Head) -> str:
-    """Return the start of an attempt's result or error; "" if it has none."""
-    # The log has a reference to a large result, which `steps.get` would download.
-    if step.ended_seq <= head.oldest or (ended := await read_mutation(agent, step.ended_seq)) is None:
-        return ""
-    error = member(ended, "error")
-    if isinstance(error, dict):
-        return formats.line(f"{error.get('type')!s}: {error.get('message')!s}")
-    return formats.brief(member(ended, "result"))
-
-
-def _is_running(step: Step, head: Head) -> bool:
-    """Return whether a step has no result, and was begun under the lease that is held now."""
-    return step.status is StepStatus.BEGUN and head.lease.is_held and step.epoch == head.lease.epoch

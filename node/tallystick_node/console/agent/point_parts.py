@@ -11,15 +11,15 @@ from functools import partial
 
 from nicegui import ui
 
-from tallystick import JSON, Agent, DecidedMutation, Operation, OperationKind, TallystickError, split_pointer
+from tallystick import JSON, Agent, DecidedMutation, Operation, OperationKind, split_pointer
 from tallystick.history import diff
-from tallystick.integrations._conversations import conversation_of
 from tallystick_node.console import formats, limits, paths
+from tallystick_node.console.agent.conversation import ConversationBox
 from tallystick_node.console.agent.log_reads import Head, read_backward, read_head
 from tallystick_node.console.agent.points import find_point, why_no_state
-from tallystick_node.console.agent.rows import Pages, Row, Rows, author, kind_label, operation_text
+from tallystick_node.console.agent.rows import Pages, Row, Rows, byline, kind_label, operation_text
 from tallystick_node.console.agent.visit import Visit
-from tallystick_node.console.widgets import JsonValue, Notice, difference, heading, link, muted, tag, text
+from tallystick_node.console.widgets import JsonValue, Notice, difference, heading, link, muted, text
 
 
 def mutation_part(visit: Visit) -> None:
@@ -70,13 +70,13 @@ def state_part(visit: Visit, is_shown: Callable[[], bool]) -> None:
     async def draw(_: Head) -> None:
         if (point := visit.point) is not None:
             state = await visit.state(point)
-            await _draw_conversation(visit, messages, state, point.seq)
+            stored.visible = await conversation.show(visit.agent, state, point.seq)
             value.set(state)
             value.tree.visible = True
 
     visit.follow(lambda: visit.point.key if visit.point and is_shown() else None, draw)
-    messages = ui.element().classes("ts-facts")
-    messages.visible = False
+    conversation, stored = ConversationBox(), heading("Stored state")
+    stored.visible = False
     value = JsonValue({})
     value.tree.visible = False
 
@@ -191,7 +191,7 @@ class WritersPart:
         value, last = writers.members[key], writers.last.get(key)
         note = f"Written before seq {writers.searched_from:,}, where the search ends"
         if last is not None:
-            note = f"{author(last)} · {formats.clock(last.time)}"
+            note = byline(last)
         row = Row(formats.line(key) or '""', note, last.seq if last else None, formats.brief(value, 60))
         row = replace(row, identity=repr((writers.path, key)))
         if writers.is_list or not _has_members(value):
@@ -202,34 +202,6 @@ class WritersPart:
             button.props["aria-label"] = f"Parts of {row.title}"
 
         return replace(row, extra=parts_button)
-
-
-async def _draw_conversation(visit: Visit, box: ui.element, state: JSON, seq: int) -> None:
-    """Fill the box with the conversation of a state, or hide it if there is none."""
-    try:
-        found = await conversation_of(visit.view.client, visit.agent, state, seq, limits.CONVERSATION_MESSAGES)
-    except TallystickError as error:
-        with box.clear():
-            muted(f"The conversation cannot be read: {error}")
-        box.visible = True
-        return
-    box.clear()
-    box.visible = found is not None
-    if found is None:
-        return
-    with box:
-        heading(f"Conversation of {found.framework}")
-        if found.note:
-            muted(found.note)
-        if found.has_earlier:
-            muted("Earlier messages are left out. Select an earlier point, or use tallystick agent conversation.")
-        values = list(found.values.items())[: limits.CONVERSATION_MESSAGES]
-        parts = [(each.heading, each.text) for each in found.messages]
-        for words, content in parts + [(f"value of {name}", value) for name, value in values]:
-            with ui.element().classes("ts-row"):
-                tag(words, "good" if words == "user" else "")
-            text(content)
-        heading("Stored state")
 
 
 # The last mutation that wrote each member of an object or list in a state.

@@ -9,9 +9,9 @@ from typing import Final
 from nicegui import ui
 
 from tallystick import JSON, DecidedMutation, Operation, OperationKind
-from tallystick._model.step_names import readable_name
+from tallystick._model.step_names import readable_name, run_step_of
 from tallystick_node.console import limits
-from tallystick_node.console.formats import brief, line
+from tallystick_node.console.formats import brief, clock, line
 from tallystick_node.console.widgets import Tone, link, muted, tag, text
 
 _SHOWN_OPERATIONS: Final = 3
@@ -37,6 +37,7 @@ class Row:
     tone: Tone = ""
     path: str = ""
     identity: str = ""
+    is_current: bool = False
     extra: Callable[[], object] | None = field(default=None, compare=False)
 
 
@@ -83,6 +84,8 @@ class Rows:
         seq = row.seq
         is_clickable = seq is not None and not row.path
         with ui.element().classes("ts-entry").props("role=listitem") as entry:
+            if row.is_current:
+                entry.props("aria-current=true")
             with ui.item() as item:
                 if seq is not None and is_clickable:
                     item.on_click(lambda: self._on_select(seq)).props("role=button")
@@ -106,17 +109,17 @@ class Rows:
 class Pages:
     """The position in a list that is in memory."""
 
-    def __init__(self) -> None:
-        self.start = 0
+    def __init__(self, size: int = limits.AGENT_ROWS) -> None:
+        self.start, self._size = 0, size
 
     def turn(self, direction: int) -> None:
         """Go one page back (-1) or on (1)."""
-        self.start = max(0, self.start + direction * limits.AGENT_ROWS)
+        self.start = max(0, self.start + direction * self._size)
 
     def window(self, count: int) -> slice:
         """Return the page of a list of this length; its last page if the list has become shorter."""
-        self.start = min(self.start, max(count - 1, 0) // limits.AGENT_ROWS * limits.AGENT_ROWS)
-        return slice(self.start, self.start + limits.AGENT_ROWS)
+        self.start = min(self.start, max(count - 1, 0) // self._size * self._size)
+        return slice(self.start, self.start + self._size)
 
     def show(self, rows: Rows, page: Sequence[Row], count: int, *, empty: str, remark: str = "") -> None:
         """Show the rows of `window`, and their place in the list."""
@@ -150,7 +153,10 @@ def summary(mutation: DecidedMutation) -> str:
     """Return one line such as `set /goal, append /tasks` or `Step pay-7 completed`."""
     subject, _, verb = mutation.kind.partition(".")
     if subject == "step" and verb:
-        return line(f"Step {readable_name(str(member(mutation, 'step')))} {verb}")
+        name = str(member(mutation, "step"))
+        if (parts := run_step_of(name)) is not None and not parts.label:
+            return "Run ended" if verb == "completed" else "Run is ending"
+        return line(f"Step {readable_name(name)} {verb}")
     if subject == "turn" and verb:
         note = member(mutation, "note")
         return line(f"Turn {verb}") + ("" if note is None else f": {brief(note, _PREVIEW_CHARS)}")
@@ -173,6 +179,7 @@ def operation_text(operation: Operation) -> str:
     return label if operation.kind is OperationKind.DELETE else f"{label}  {brief(operation.value)}"
 
 
-def author(mutation: DecidedMutation) -> str:
-    """Return the actor and the cause."""
-    return " · ".join(line(part, _PREVIEW_CHARS) for part in (mutation.actor or "no actor", mutation.cause) if part)
+def byline(mutation: DecidedMutation) -> str:
+    """Return the actor and the cause, as far as they are recorded, and the time."""
+    parts = mutation.actor, mutation.cause, clock(mutation.time)
+    return " · ".join(line(part, _PREVIEW_CHARS) for part in parts if part)

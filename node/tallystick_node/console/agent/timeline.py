@@ -128,6 +128,7 @@ class Chart:
                 control |= {"startValue": shown.first - 0.5, "endValue": shown.last + 0.5}
         # Later options have the range again: the browser gets only the last of two quick updates.
         self._axis, self._is_zoom_drawn = axis, False
+        self._box.style(f"--lanes: {max(len(options['yAxis']['data']), 1)}")
         self._show(options)
         self._caption.text = caption(self._read[1])
 
@@ -161,6 +162,7 @@ def caption(timeline: Timeline) -> str:
 
 
 def _options(marks: list[_Mark], axis: Zoom, lines: list[tuple[int, str]]) -> dict[str, Any]:
+    lanes = [lane for lane in _LANES if any(mark.lane == lane for mark in marks)]
     labels = {"color": "var(--ts-muted)", "fontSize": 11}
     zoom = {"xAxisIndex": 0, "filterMode": "none", "minValueSpan": Zoom.NARROWEST}
     slider = {"type": "slider", "height": 18, "bottom": 8, "showDetail": False, "showDataShadow": False}
@@ -179,7 +181,7 @@ def _options(marks: list[_Mark], axis: Zoom, lines: list[tuple[int, str]]) -> di
             "axisLine": {"show": False},
             "axisTick": {"show": False},
         },
-        "yAxis": {"data": list(_LANES), "inverse": True, "axisLabel": labels, "axisLine": {"show": False}},
+        "yAxis": {"data": lanes, "inverse": True, "axisLabel": labels, "axisLine": {"show": False}},
         "dataZoom": [zoom | slider | _MARGINS, zoom | {"type": "inside", "preventDefaultMouseMove": False}],
         "series": [_series(marks, lines)],
     }

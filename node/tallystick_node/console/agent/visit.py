@@ -9,10 +9,11 @@ from dataclasses import dataclass, replace
 
 from nicegui import ui
 
-from tallystick import JSON, DecidedMutation
+from tallystick import JSON, DecidedMutation, Question
 from tallystick_node.console import limits
 from tallystick_node.console.agent.log_reads import Head, read_head, read_mutation
 from tallystick_node.console.agent.points import Selection, why_no_state
+from tallystick_node.console.agent.runs import Doing
 from tallystick_node.console.view import Job, View
 
 
@@ -36,6 +37,8 @@ class Visit:
     Attributes:
         head: None until it is read, and while the log does not exist.
         point: None then too, and while the selected seq is outside the log.
+        doing: None until it is read, and while the log does not exist. `doing_reads` counts its reads.
+        rights: those of `write` and `send` that the console has to the agent.
         on_forget: replaces the parts that show the log by empty ones.
     """
 
@@ -45,8 +48,13 @@ class Visit:
         self.selection = Selection.from_query(view.query)
         self.head: Head | None = None
         self.point: Point | None = None
+        self.doing: Doing | None = None
+        self.doing_reads = 0
+        self.questions: list[Question] = []
+        self.rights: frozenset[str] = frozenset()
         self.on_forget: Callable[[], object] = lambda: None
         self._jobs: list[Job] = []
+        self._doing_job: Job | None = None
         self._state: tuple[Hashable, JSON] | None = None
         self._reading_state = asyncio.Lock()
 
@@ -63,17 +71,32 @@ class Visit:
         if head != self.head:
             if self.head is not None and head.seq <= self.head.seq and head.branch.hash != self.head.branch.hash:
                 self.forget()  # deleted and written again between two reads
-            self.head = head
+            is_first, self.head = self.head is None, head
             self.changed()
+            self.has_news(is_urgent=is_first)
+
+    def keep_doing(self, read: Callable[[], Awaitable[object]]) -> None:
+        """Let this function read `doing`, in place of an earlier one."""
+        if self._doing_job is not None:
+            self._doing_job.cancel()
+        self._doing_job = self.view.keep(read, every_s=limits.SLOW_REFRESH_S)
+
+    def has_news(self, *, is_urgent: bool = False) -> None:
+        """Let `doing` be read again."""
+        if (job := self._doing_job) is not None:
+            job.again() if is_urgent else job.soon()
 
     def forget(self) -> None:
         """Drop all that was read of the log, here and in the browser: it may have been erased."""
         if self.head is not None:
-            self.head = self.point = self._state = None
+            self.head = self.point = self.doing = self._state = None
             self.on_forget()
-            for job in [job for job in self._jobs if job.notice.is_deleted]:
-                job.cancel()
-                self._jobs.remove(job)
+
+    def drop_deleted_parts(self) -> None:
+        """End the reads of the parts that the page no longer has."""
+        for job in [job for job in self._jobs if job.notice.is_deleted]:
+            job.cancel()
+            self._jobs.remove(job)
 
     async def read_point(self, head: Head) -> None:
         """Read the selected mutation."""

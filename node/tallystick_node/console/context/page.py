@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final
 
 from nicegui import ui
 
-from tallystick import NotFound
+from tallystick import Cursor, NotFound, Observed, ObservedContext, TallystickError
 from tallystick.contexts import Present, StoredContext
 from tallystick.history import StateChange, diff
 from tallystick_node.console import formats, limits
@@ -37,12 +37,13 @@ class _Page:
         self._view, self._name = view, view.query.get("name", "")
         self._head: Head | None = None
         self._parts: _Parts | None = None
+        self._watching: asyncio.Task[None] | None = None
         with ui.element().classes("ts-tight"):
             title(self._name)
             self._facts = muted("Loading…")
         self._news = Notice()
         with ui.element().classes("ts-stack ts-context"):
-            view.keep(self._read, every_s=limits.REFRESH_S)
+            self._job = view.keep(self._read, every_s=limits.SLOW_REFRESH_S)  # for a new context or node
             self._body = ui.element()
 
     async def _read(self) -> None:
@@ -66,6 +67,16 @@ class _Page:
                 self._parts = _Parts(self._view, stored, head, self._news)
         self._head, self._facts.text = head, _facts(head)
         self._parts.set_head(head)
+        if (self._watching is None or self._watching.done()) and head.measure.cursor is not None:
+            self._watching = self._view.spawn(self._watch(head.measure.cursor))
+
+    async def _watch(self, cursor: Cursor) -> None:
+        """Let the page read again after the next change. Errors are left to that read, or to the regular one."""
+        seen = ObservedContext(self._name, cursor.guid, cursor.message().SerializeToString())
+        with suppress(TallystickError):
+            async with aclosing(self._view.client.watch_changed(Observed((), (seen,)))) as changes:
+                await anext(changes, None)
+            self._job.soon()
 
     def _remove_parts(self) -> None:
         if self._parts is not None:

@@ -1,0 +1,35 @@
+"""What the access rules allow the console, so that pages offer only that. The nodes still check every call."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from tallystick import Caller, Client, Denied, quote
+from tallystick_node.console.clients import unless_too_old
+
+
+async def read_caller(client: Client) -> Caller | None:
+    """Return the identity of the console; None if it has none, or if the nodes have no rules."""
+    with suppress(Denied), unless_too_old():
+        return await client.access.whoami()
+    return None
+
+
+def agent_patterns(caller: Caller | None, right: str, namespace: str) -> list[str]:
+    """Return the agents to which a caller has a right. Each pattern is a name, or a prefix and `*`."""
+    if caller is None or caller.mode != "enforce" or caller.is_admin:
+        return ["*"]
+    me, found = quote(caller.name), list[str]()
+    for grant in caller.grants:
+        if right in grant["may"] and _matches(grant.get("namespace", "").replace("{me}", me), namespace):
+            found += [each.replace("{me}", me) for each in grant.get("agents", [] if "contexts" in grant else ["*"])]
+    return list(dict.fromkeys(found))
+
+
+def may(caller: Caller | None, right: str, namespace: str, agent: str) -> bool:
+    """Return whether a caller has a right to an agent."""
+    return any(_matches(pattern, agent) for pattern in agent_patterns(caller, right, namespace))
+
+
+def _matches(pattern: str, name: str) -> bool:
+    return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern

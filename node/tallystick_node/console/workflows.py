@@ -1,0 +1,144 @@
+"""Bounded reads of the runs of workflows.
+
+They use the client's store directly, because `RunHandle` would download large values and leaves out the usage of steps.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+
+from tallystick import JSON, Client, RunInfo, RunStatus
+from tallystick._model.json import decode
+from tallystick.runs.large_results import payload_reference
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.store import WorkflowStore
+from tallystick.workflows.values import is_unserved, run_info
+from tallystick_node.console import formats, limits
+from tallystick_node.console.clients import unless_too_old
+
+IN_PROGRESS: Final = ("running", "waiting")
+
+
+@dataclass(slots=True)
+class Listing:
+    """Runs, the newest first. `unserved` counts, by workflow, those of them that no worker takes."""
+
+    runs: list[RunInfo] = field(default_factory=list)
+    has_more: bool = False
+    unserved: Counter[str] = field(default_factory=Counter)
+
+
+async def list_runs(client: Client, pattern: str, limit: int, status: Iterable[str] | None = None) -> Listing:
+    """Return the newest runs of the agents that match a name, or a prefix and `*`. Older nodes have no runs."""
+    prefix, agent = (pattern[:-1], "") if pattern.endswith("*") else ("", pattern)
+    found, pages_left = Listing(), limits.RUN_PAGES
+    with unless_too_old():
+        async with aclosing(_store(client).pages(prefix, agent, "", status)) as pages:
+            async for page in pages:
+                taken = page.runs[: limit - len(found.runs)]
+                found.runs += [run_info(each, page.now_unix_ms, is_paused=page.is_paused) for each in taken]
+                if not page.is_paused:
+                    found.unserved.update(each.workflow for each in taken if is_unserved(each, page.now_unix_ms))
+                found.has_more = len(taken) < len(page.runs) or bool(page.next_below)
+                pages_left -= 1
+                if len(found.runs) == limit or not pages_left:
+                    break
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class Details:
+    """A run with the start of its values, as text. Each text is "" if the run has no such value."""
+
+    info: RunInfo
+    arguments: str
+    result: str = ""
+    error: str = ""
+    traceback: str = ""
+
+
+async def read_details(client: Client, agent: str, run_id: str) -> Details:
+    """Return one run."""
+    found = await _store(client).get(agent, run_id)
+    info = run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
+    arguments, outcome = _arguments_text(decode(found.run.arguments)), decode(found.run.result)
+    if info.status is not RunStatus.FAILED:
+        return Details(info, arguments, "" if outcome is None else value_text(outcome))
+    match outcome:
+        case {"error": {"classes": [[_, kind], *_], "message": message}}:
+            frames = str(cast("dict[str, JSON]", outcome).get("traceback") or "")[-limits.TEXT_CHARS :]
+            return Details(info, arguments, error=formats.visible(f"{kind!s}: {message!s}"), traceback=frames)
+        case {"lost_workers": int(lost)}:
+            return Details(info, arguments, error=f"It lost {formats.count(lost, 'worker')} without completing a step.")
+    return Details(info, arguments, error=value_text(outcome))
+
+
+def value_text(value: JSON) -> str:
+    """Return the start of a stored result. A large one is in a payload, of which only the size is given."""
+    if (payload := payload_reference(value)) is not None:
+        return f"[{formats.size(payload.size_bytes)} in a payload]"
+    return formats.brief(value, limits.TEXT_CHARS)
+
+
+def _arguments_text(stored: JSON) -> str:
+    match stored:
+        case {"args": list(args), "kwargs": dict(named)}:
+            return formats.arguments(args, named)
+    return value_text(stored)
+
+
+class Output:
+    """The end of a run's output, and the usage of its steps. A step's name lacks the run's `steps_prefix` here."""
+
+    def __init__(self) -> None:
+        self.usage: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._pieces: deque[tuple[str, str]] = deque()
+        self._chars = 0
+        self._is_cut = False
+
+    @property
+    def text(self) -> str:
+        """The values as one text, in which each step has a paragraph."""
+        paragraphs: defaultdict[str, str] = defaultdict(str)
+        for step, piece in self._pieces:
+            paragraphs[step] += piece
+        return "…" * self._is_cut + "\n\n".join(each.rstrip("\n") for each in paragraphs.values())
+
+    def add(self, event: workflow_pb2.OutputEvent) -> None:
+        """Take the next event."""
+        step = event.step if event.attempt else ""
+        if event.kind == workflow_pb2.OUTPUT_KIND_USAGE:
+            self.usage[step].update(cast("dict[str, Any]", decode(event.value)))
+        elif event.kind == workflow_pb2.OUTPUT_KIND_RESET:
+            self._pieces = deque(each for each in self._pieces if each[0] != step)
+            self._chars = sum(len(piece) for _, piece in self._pieces)
+        elif event.kind == workflow_pb2.OUTPUT_KIND_VALUE and (value := decode(event.value)) != "":
+            piece = value if isinstance(value, str) else f"{formats.brief(value)}\n"
+            self._pieces.append((step, piece[-limits.OUTPUT_CHARS :]))
+            self._chars += len(self._pieces[-1][1])
+            self._is_cut |= len(piece) > limits.OUTPUT_CHARS
+            while self._chars > limits.OUTPUT_CHARS:
+                self._chars -= len(self._pieces.popleft()[1])
+                self._is_cut = True
+
+
+async def follow_output(client: Client, agent: str, run_id: str) -> AsyncGenerator[Output, None]:
+    """Yield the output so far whenever it or the run changes, until the run has ended."""
+    store, output = _store(client), Output()
+    request = workflow_pb2.FollowRunRequest(agent=store.ref(agent), id=run_id, wants_output=True)
+    async with aclosing(store.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)) as stream:
+        async for response in stream:
+            for event in response.output:
+                request.after_seq = event.seq
+                output.add(event)
+            yield output
+            if response.is_last:
+                return
+
+
+def _store(client: Client) -> WorkflowStore:
+    return client._workflows  # noqa: SLF001 - see the docstring of this module

@@ -1,0 +1,123 @@
+"""Runs on the agent's page and in the overview, in a browser."""
+
+import asyncio
+
+import pytest
+from playwright.sync_api import expect
+
+import tallystick
+from tallystick_node.console.paths import agent_path, overview_path
+from tests.console import demo_runs
+from tests.console.harness import HOSTILE, HOSTILE_SHOWN, on_thread
+from tests.console.test_actions import begin, button, finish
+
+
+def region(page, name):
+    return page.get_by_role("region", name=name, exact=True)
+
+
+def status_of(page):
+    return page.get_by_role("status", name="Status")
+
+
+def test_the_page_opens_with_what_the_agent_does_why_it_waits_and_what_it_cost(tab, client, endpoints):
+    async def write():
+        async with tallystick.connect(endpoints, namespace=client.namespace, previews=True) as own:
+            await demo_runs.write(own)
+
+    on_thread(lambda: asyncio.run(write()))
+    page = tab.open(agent_path(client.namespace, demo_runs.AGENT))
+    run, chat = region(page, "Run"), region(page, "State")
+    expect(status_of(page)).to_have_text("waiting")
+    expect(run).to_contain_text(f'It waits for a person to answer "{demo_runs.QUESTION}"')
+    expect(run.locator(".ts-figures")).to_contain_text("0.0172dollars")
+    expect(run.get_by_role("listitem").first).to_contain_text("0.0042 dollars")
+    expect(run).to_contain_text("(order=5531)")
+    expect(run.get_by_role("log")).to_contain_text("approve a full refund.")
+    one, other = (
+        run.get_by_role("listitem").filter(has_text=name).locator(".ts-bar").bounding_box()
+        for name in ("find_order", "read_policy")
+    )
+    assert one["x"] < other["x"] + other["width"] and other["x"] < one["x"] + one["width"] and other["width"] > 4
+    expect(chat.get_by_text("box dented")).to_be_hidden()
+    tab.screenshots("runs")
+    chat.get_by_text("3 tool calls: find_order, track_parcel, read_policy").click()
+    expect(chat.get_by_text("box dented")).to_be_visible()
+
+    page.get_by_role("tab", name="Log").click()
+    expect(page.locator(".ts-timeline").get_by_text("Steps", exact=True)).to_be_visible()
+    expect(page.locator(".ts-timeline").get_by_text("Checkpoints")).to_have_count(0)
+    page.get_by_role("tab", name="Runs").click()
+    run.get_by_role("link", name="support/ann/photo").click()
+    expect(run).to_contain_text('Result"The photo shows a broken leg')
+    run.get_by_role("link", name="child of support/ann").click()
+    region(page, "Runs").get_by_role("link").last.click()
+    expect(run).to_contain_text("run turn-1")
+
+
+@tallystick.step(attempts=1)
+def check(message, is_broken):
+    if is_broken:
+        raise ValueError(message)
+
+
+@tallystick.workflow
+def echo(agent, first):
+    tallystick.emit(first)
+    while True:
+        message = agent.receive()
+        tallystick.emit(message)
+        check(message, message == HOSTILE)
+
+
+def test_output_appears_as_it_is_written_and_a_run_gets_a_message_is_retried_and_cancelled(tab, client):
+    agent = client.agent("echo")
+    handle = agent.start(echo, HOSTILE)
+    page = tab.open(agent_path(client.namespace, "echo"))
+    run = region(page, "Run")
+    expect(status_of(page)).to_have_text("queued")
+    with client.worker(echo):
+        expect(run.get_by_role("log")).to_have_text(HOSTILE_SHOWN)
+        dialog = begin(page, "Send a message")
+        dialog.get_by_role("textbox").fill("Hello")
+        finish(dialog, "Send")
+        expect(run.get_by_role("log")).to_contain_text("Hello")
+        agent.send(HOSTILE)
+        expect(run.locator(".ts-why")).to_contain_text(f"ValueError: {HOSTILE_SHOWN}")
+    expect(status_of(page)).to_have_text("failed")
+    expect(page.locator(".ts-page img")).to_have_count(0)
+    tab.screenshots("runs-failed")
+    finish(begin(page, "Retry"), "Retry")
+    expect(status_of(page)).to_have_text("queued")
+    dialog = begin(page, "Cancel run")
+    dialog.get_by_role("radio", name="End it at once").click()
+    finish(dialog, "Cancel the run")
+    expect(run).to_contain_text("It was cancelled.")
+    expect(button(page, "Cancel run")).to_have_count(0)
+    assert (handle.info().retries, handle.status()) == (1, "cancelled")
+
+
+def test_the_overview_leads_to_failed_runs_and_names_schedules_and_missing_workers(tab, client):
+    client.agent("waits").start("lonely")
+    client.agent("reporter").schedule("morning", "report", cron="0 7 1 1 *")
+    client.agent("broken").send(HOSTILE)
+    with client.worker(echo), pytest.raises(ValueError, match="img"):
+        client.agent("broken").start(echo, "").result()
+    page = tab.open(overview_path(client.namespace))
+    for words in ("1 failed, 1 queued.", f"ValueError: {HOSTILE_SHOWN}", "the workflow lonely, although it has 1 run"):
+        expect(region(page, "Runs")).to_contain_text(words)
+    expect(region(page, "Schedules")).to_contain_text("morning: 0 7 1 1 * (UTC)")
+    tab.screenshots("overview-runs")
+    region(page, "Runs").get_by_role("link", name="broken").click()
+    expect(button(page, "Retry")).to_be_visible()
+
+
+def test_plain_runs_and_steps_without_a_result_are_shown_at_once(tab, demo):
+    page = tab.open(agent_path(demo, "support/triage"))
+    expect(status_of(page)).to_have_text("running")
+    expect(region(page, "Run").get_by_role("listitem")).to_contain_text([f"ticket-88{n}" for n in (1, 2, 4, 5)])
+    tab.screenshots("runs-plain")
+    tab.open(agent_path(demo, "billing/invoices"))
+    expect(status_of(page)).to_have_text("stoppedA step's outcome is unknown.")
+    expect(button(region(page, "Run"), "Settle pay-1043")).to_be_visible()
+    tab.screenshots("runs-stopped")
