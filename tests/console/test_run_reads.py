@@ -137,7 +137,7 @@ def test_steps_with_their_own_names_go_to_their_run_or_to_an_entry_of_their_own(
             await agent.steps.begin("pay-2")
             doing = await doing_of(agent)
             assert [[step.name for step in run.named] for run in doing.runs] == [["pay-2"], ["pay-1"]]
-            assert (doing.status, doing.runs[0].key) == ("unfinished", runs.OTHER_STEPS)
+            assert (doing.status, doing.runs[0].key) == ("stopped", runs.OTHER_STEPS)
             assert [lane.status for lane in await lanes_of(agent, doing.runs[0])] == ["outcome unknown"]
 
     simulate(scenario)
