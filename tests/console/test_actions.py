@@ -77,7 +77,7 @@ def written(agent):
 
 
 def show(tab, agent, **query):
-    return tab.open(paths.agent_path(agent.namespace, agent.name, tab="log", **query))
+    return tab.open(paths.agent_path(agent.namespace, agent.name, **query))
 
 
 def test_each_kind_of_question_is_answered_in_its_form(tab, client):

@@ -281,7 +281,7 @@ def test_stored_text_is_text(tab, client):
         expect(point_of(page)).to_contain_text(words)
     page.locator(".ts-timeline").get_by_text("{a|<img").hover()
     expect(page.locator(".ts-hint")).to_contain_text("Lease 1 of {a|<img src=x")
-    for name in ("Log", "Steps", "Checkpoints", "Leases", "Difference", "Writers"):
+    for name in ("Mutations", "Steps", "Checkpoints", "Leases", "Difference", "Writers"):
         show(page, name)
         part = point_of(page) if name in ("Difference", "Writers") else lists_of(page)
         expect(part.get_by_role("tabpanel")).to_contain_text("<img src=x onerror=")

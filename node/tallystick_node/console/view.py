@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -24,7 +25,7 @@ from weakref import WeakSet
 from nicegui import PageArguments, background_tasks, ui
 from starlette.datastructures import QueryParams
 
-from tallystick import Caller, Denied, Event, TallystickError
+from tallystick import Caller, Denied, Event, Revision, TallystickError
 from tallystick_node.console import limits, paths, rights
 from tallystick_node.console.clients import Clients
 from tallystick_node.console.widgets import Notice
@@ -101,18 +102,24 @@ class View:
         return job
 
     def watch(
-        self, on_event: Callable[[Event | None], object], *, agent: str | None = None, prefix: str = ""
+        self,
+        on_event: Callable[[Event | None], object],
+        *,
+        agent: str | None = None,
+        prefix: str = "",
+        after: Revision | None = None,
     ) -> asyncio.Task[Any]:
         """Call a function after events of an agent, or of all agents with a prefix. Errors are left to the reads.
 
         The function gets every event of one agent. A watch of many rests after each event, since a busy namespace would
-        flood the console. The function gets None whenever events may have been missed.
+        flood the console. The function gets None whenever events may have been missed. `after` is as for
+        `Client.watch`.
         """
 
-        async def follow() -> None:
+        async def follow(after: Revision | None) -> None:
             # A watch doesn't say when it has begun, and events before that are missed.
             begun = asyncio.get_running_loop().call_later(limits.REFRESH_S, on_event, None)
-            events = self.client.watch(agent=agent, prefix=prefix or None, timeout_s=limits.RETRY_S)
+            events = self.client.watch(agent=agent, prefix=prefix or None, after=after, timeout_s=limits.RETRY_S)
             try:
                 async with contextlib.aclosing(events):
                     async for event in events:
@@ -123,10 +130,10 @@ class View:
                 begun.cancel()
 
         async def repeat() -> None:
-            while True:
+            for start in itertools.chain([after], itertools.repeat(None)):
                 pause_s = limits.REFRESH_S
                 try:
-                    await follow()
+                    await follow(start)
                 except TallystickError as error:
                     on_event(None)
                     pause_s = _pause_after(error)

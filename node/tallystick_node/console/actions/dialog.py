@@ -50,9 +50,12 @@ def open_dialog(view: View, agent: str, action: Callable[[ActionDialog], Awaitab
         return
     with view.root:  # the row of the button may be drawn again meanwhile
         holder = ui.element().classes("hidden")
+    seen = next(iter(view.client.session), None)  # so that no deletion since the page's last read is missed
     with holder:
         _open[view] = dialog = ActionDialog(view, holder)
-        watch = view.watch(lambda event: dialog.drop() if isinstance(event, DeletedEvent) else None, agent=agent)
+        watch = view.watch(
+            lambda event: dialog.drop() if isinstance(event, DeletedEvent) else None, agent=agent, after=seen
+        )
         task = view.spawn(dialog.run(action))
     task.add_done_callback(lambda _: (_open.pop(view), watch.cancel()))
 

@@ -28,7 +28,7 @@ Part: TypeAlias = Callable[[Visit, Callable[[], bool]], object]
 """Draws the content of a tab. It reads only while its second argument returns true."""
 
 _LISTS: Mapping[str, Part] = {
-    "Log": lists.LogList,
+    "Mutations": lists.LogList,
     "Steps": lists.StepList,
     "Checkpoints": lists.CheckpointList,
     "Leases": partial(lists.plain_list, read=lists.lease_rows, empty="No lease was acquired."),

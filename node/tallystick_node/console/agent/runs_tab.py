@@ -64,7 +64,7 @@ class RunsTab:
             self.close()
             with self._box.clear():
                 if run is None:
-                    muted(_NO_RUNS)
+                    muted(_NO_RUNS).classes("ts-no-runs")
                     return
                 self._card = run.key, RunCard(visit, run)
         await self._card[1].show(run, head)
