@@ -95,7 +95,7 @@ def test_responses_forbid_frames_referrers_and_other_origins(console, signed_in)
 
 def test_only_files_of_libraries_may_be_cached(console, signed_in):
     prefix, own = signed_in
-    html = ask(console, f"{prefix}/agent?name=planner", own).text
+    html = ask(console, f"{prefix}/agent?name=planner&tab=log", own).text
     files = re.findall(r'rel="modulepreload" href="([^"]+)"', html)
     assert any("/esm/" in file for file in files)
     for file in files:
