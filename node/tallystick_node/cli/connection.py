@@ -49,6 +49,7 @@ class Connection:
     as_json: bool
     schemas: tuple[SchemaKnowledge, ...] = ()
     token_file: Path | None = None
+    previews: bool = False
 
     def knowing(self, schemas: Iterable[SchemaKnowledge]) -> Connection:
         """Return a copy with this knowledge of schemas, such as upcasters."""
@@ -114,6 +115,7 @@ class Connection:
             pinned=pinned,
             schemas=self.schemas,
             observe=observe,
+            previews=self.previews,
         )
 
 

@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, thread
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, TypedDict
 
@@ -66,6 +67,7 @@ class _Started(NamedTuple):
 @click.option(
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
+@click.option("--previews", is_flag=True, help="Store the arguments of each step in short, for the console.")
 @connection_options
 @upcasters_option
 def work(
@@ -76,6 +78,8 @@ def work(
     ttl_s: float,
     grace_s: float,
     actor: str,
+    *,
+    previews: bool,
 ) -> None:
     """Execute the runs of workflows until SIGTERM or Ctrl-C.
 
@@ -90,7 +94,7 @@ def work(
     handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
     logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
     options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
-    asyncio.run(_work(connection, workflows, actor, options))
+    asyncio.run(_work(replace(connection, previews=previews), workflows, actor, options))
 
 
 async def _work(connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options) -> None:
