@@ -12,7 +12,6 @@ from pathlib import Path
 
 import click
 import pytest
-from tallystick_node.runtime.logs import TextFormatter
 
 from tallystick._model.json import clock
 from tallystick._util.printable import one_line
@@ -26,6 +25,7 @@ from tallystick_node.cli.python_objects import load_upcasters
 from tallystick_node.cli.schema import _schema
 from tallystick_node.cli.units import find_time
 from tallystick_node.cli.whole_file import replacing
+from tallystick_node.runtime.logs import TextFormatter
 
 
 @pytest.mark.parametrize(
