@@ -16,7 +16,7 @@ from tests.bench import bench, page, report, run
 from tests.bench.contexts import figures as context_figures
 from tests.bench.contexts import plan as context_plan
 from tests.bench.contexts import run as context_run
-from tests.bench.figures import AGENTS, Result, gather
+from tests.bench.figures import AGENTS, IN_MANUAL, Result, gather
 from tests.bench.machine import describe
 
 _BEGAN_S: Final = time.monotonic()
@@ -72,7 +72,8 @@ def main() -> None:
         report.print_rows(machine, report.COLUMNS, report.rows(results))
     if arguments.write:
         name = "contexts" if arguments.contexts else "agents"
-        page.write(name, machine, report.COLUMNS, report.rows(results))
+        shown = [result for result in results if arguments.contexts or result.figure.key in IN_MANUAL]
+        page.write(name, machine, report.COLUMNS, report.rows(shown))
 
 
 if __name__ == "__main__":

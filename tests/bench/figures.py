@@ -57,15 +57,15 @@ FIGURES: Final = (
     Figure("folder_append_ms", "folder: append, one after another, p50", "ms"),
     Figure("folder_append_ratio", "folder: append over a commit in SQLite and two gRPC echoes", "x", 1),
     Figure("lease_append_ms", "append under a lease, one after another, p50", "ms"),
-    Figure("lease_ratio", "append under a lease over one without, in turns", "x", 1.05),
-    Figure("access_ratio", "append with access rules and audit over one without, both with TLS, in turns", "x", 1.05),
-    Figure("encryption_ratio", "append on encrypted nodes over one on plain ones, both with TLS, in turns", "x", 1.15),
+    Figure("lease_ratio", "an append under a lease, relative to one without", "x", 1.05),
+    Figure("access_ratio", "an append with access rules and audit, relative to one with TLS alone", "x", 1.05),
+    Figure("encryption_ratio", "an append on encrypted nodes, relative to one with TLS alone", "x", 1.15),
     Figure("encryption_callers_ratio", "the same with 64 callers", "x", 1.15),
     Figure("observing_ratio", "append that says another log was read over one that says nothing, in turns", "x"),
     Figure("observing_64_ratio", "the same, of 64 other logs", "x"),
     Figure("compare_ms", "which of two mutations happened before, p50", "ms"),
     Figure("schema_append_ms", "append to an agent whose state has a schema, one after another, p50", "ms"),
-    Figure("schema_ratio", "append to an agent whose state has a schema over one without, in turns", "x"),
+    Figure("schema_ratio", "an append to a state with a schema, relative to one without", "x"),
     Figure(
         "schema_beside_ratio", "append where other agents have schemas over one where none has, in turns", "x", 1.05
     ),
@@ -106,10 +106,12 @@ FIGURES: Final = (
     Figure("long_log_ms", "the same with a long log, p50", "ms"),
     Figure("long_log_ratio", "long log over short log", "x"),
     Figure("large_short_ms", "rehydrating at head a state of 1 MB, with a short log, p50", "ms", 15),
-    Figure("large_long_ms", "the same with a long log, p50", "ms", 15),
+    Figure("large_long_ms", "reading a state of 1 MB that has a long log, p50", "ms", 15),
     Figure("large_cold_ms", "the same, when the node does not have it in memory", "ms", 15),
     Figure("resume_ms", "resuming an agent with 10,000 completed steps, all results loaded", "ms", 100),
-    Figure("state_step_ratio", "a step that adds a message to a chat of 2,000 in `state`, over one of 20", "x", 1.5),
+    Figure(
+        "state_step_ratio", "a step that adds a message to a chat of 2,000 messages, relative to one of 20", "x", 1.5
+    ),
     Figure("state_step_cpu_ratio", "the same, CPU of the program", "x", 1.5),
     Figure("state_step_nested_ratio", "the same step with messages that have lists and numbers in them", "x"),
     Figure("state_step_nested_cpu_ratio", "the same, CPU of the program", "x"),
@@ -120,7 +122,12 @@ FIGURES: Final = (
     Figure("outbox_first_ms", "append through an outbox, beside a state of 4 MB, p50", "ms"),
     Figure("outbox_later_ms", "the same, after many others", "ms"),
     Figure("outbox_send_rate", "entries of an outbox sent after it was offline", "1/s", higher_is_better=True),
-    Figure("conversation_append_ratio", "a conversation checkpointed every turn, on disk, over its own bytes", "x", 3),
+    Figure(
+        "conversation_append_ratio",
+        "disk space of a conversation with a checkpoint at each turn, relative to its size",
+        "x",
+        3,
+    ),
     Figure("conversation_short_ratio", "the same of a conversation that is too short for the target", "x"),
     Figure("conversation_save_ratio", "the same, its whole state saved every turn", "x", 3),
     *(
@@ -150,10 +157,20 @@ FIGURES: Final = (
         )
     ),
     Figure("rss_1000_agents", "memory of a node (RSS), 1,000 agents stored", "MiB"),
-    Figure("rss_100000_agents", "the same, 100,000 agents", "MiB", 150, by_worst=True),
-    Figure("rss_1000000_agents", "the same, 1,000,000 agents", "MiB"),
+    Figure("rss_100000_agents", "memory of a node (RSS), 100,000 agents stored", "MiB", 150, by_worst=True),
+    Figure("rss_1000000_agents", "memory of a node (RSS), 1,000,000 agents stored", "MiB"),
     Figure("failover_ms", "SIGKILL of the leader to the next acknowledgement", "ms", 1000, by_worst=True),
 )
+
+IN_MANUAL: Final = frozenset(
+    {
+        *("lease_ratio", "access_ratio", "encryption_ratio", "schema_ratio", "fork_ms", "stream_rate"),
+        *("large_long_ms", "resume_ms", "outbox_send_rate", "conversation_append_ratio"),
+        *("append_us", "append_100000_agents", "append_500_clients", "read_us", "read_100000_agents"),
+        *("read_500_clients", "rss_1000_agents", "rss_100000_agents", "failover_ms"),
+    }
+)
+"""The keys of the figures that a user plans with. The others are only printed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Final
 
-from tests.cluster.harness.recorded_page import replaced
+from tests.cluster.harness.recorded_page import write_table
 
-PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference" / "measurements.md"
+_ONLY_PRINTED: Final = frozenset({"target", "met", "raw", "ratio to raw", "CPU us"})
+"""Columns for those who work on speed. A benchmark prints them, and the manual leaves them out."""
 
 
 def write(name: str, machine: Mapping[str, str], columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Puts the table, and the machine that it was measured on, between the marks of this name."""
-    lines = [columns, ["---"] * len(columns), *rows]
-    table = "\n".join("| " + " | ".join(cells) + " |" for cells in lines)
-    listed = "\n".join(f"- {title}: {text}" for title, text in machine.items())
-    PAGE.write_text(replaced(PAGE.read_text(), name, f"\n{table}\n\n{listed}\n"))
+    kept = [place for place, column in enumerate(columns) if column not in _ONLY_PRINTED]
+    write_table(name, machine, [[cells[place] for place in kept] for cells in (columns, *rows)])

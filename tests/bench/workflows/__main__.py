@@ -180,7 +180,7 @@ async def measure(folder: Path, plan: Plan, only: Sequence[str], names: Sequence
         rows = await sleeping_rows(folder, plan)
         _print(SLEEPING_COLUMNS, ["---"] * len(SLEEPING_COLUMNS), *rows)
         if write:
-            page.write("sleeping runs", {"load": described["load"]}, SLEEPING_COLUMNS, rows)
+            page.write("sleeping runs", described, SLEEPING_COLUMNS, rows)
 
 
 def main() -> None:

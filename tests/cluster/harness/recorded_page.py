@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import textwrap
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from tests.bench.machine import describe
 
 PAGE: Final = Path(__file__).resolve().parents[3] / "docs" / "reference" / "measurements.md"
+_LIBRARIES: Final = ("servers", "peers", "savers")
 
 
 def write_section(name: str, figures: Mapping[str, str], folder: Path) -> None:
     """Puts the figures, and the machine with that folder, between the marks of this name."""
-    machine = {title: value for title, value in describe(folder).items() if title != "load"}  # that is of now
-    PAGE.write_text(replaced(PAGE.read_text(encoding="utf-8"), name, section(figures, machine)), encoding="utf-8")
+    write_table(name, describe(folder), [("figure", "value"), *figures.items()])
 
 
-def section(figures: Mapping[str, str], machine: Mapping[str, str]) -> str:
-    """The text of a section: a table, and what it was measured on."""
-    rows = ["| figure | |", "|---|---|", *(f"| {title} | {value} |" for title, value in figures.items())]
-    return "\n".join([*rows, "", *(f"- {title}: {value}" for title, value in machine.items())])
+def write_table(name: str, machine: Mapping[str, str], lines: Sequence[Sequence[str]]) -> None:
+    """Puts a table, whose first line is its head, and a sentence on the machine between the marks of this name."""
+    head, *rows = lines
+    table = "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *rows))
+    text = f"\n{table}\n\n{textwrap.fill(_measured_on(machine), 120, break_on_hyphens=False)}\n"
+    PAGE.write_text(replaced(PAGE.read_text(encoding="utf-8"), name, text), encoding="utf-8")
+
+
+def _measured_on(machine: Mapping[str, str]) -> str:
+    version = machine["versions"].partition(",")[0].capitalize()
+    sentence = (
+        f"{version} was measured on {machine['Python']}, with {machine['CPU']}, {machine['memory']} of memory "
+        f"and {machine['file system']}."
+    )
+    listed = (each for title in _LIBRARIES if title in machine for each in machine[title].split(", "))
+    others = ", ".join(each for each in listed if not each.startswith("Tallystick"))
+    return f"{sentence} The run also used {others}." if others else sentence
 
 
 def replaced(page: str, name: str, text: str) -> str:
