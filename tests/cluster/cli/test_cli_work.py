@@ -128,6 +128,14 @@ def test_a_step_that_is_stuck_on_a_thread_does_not_keep_the_worker_after_its_gra
         assert "ends without waiting" in worker.stderr.read()
 
 
+def test_a_worker_can_store_previews_of_arguments(folder):
+    (folder / "go").touch()
+    with tallystick.sync.connect(folder / "agents") as client, working(folder, "flows", "--previews"):
+        agent = client.agent("a")
+        agent.start("awaited")
+        until_sync(lambda: any("async" in step.preview for step in agent.steps.list(results=True)))
+
+
 def test_a_restored_store_holds_its_runs_until_they_are_resumed(folder):
     def says(*args):
         result = CliRunner().invoke(main, [str(each) for each in args])
