@@ -151,6 +151,10 @@ async def test_forwarded_tokens_have_the_rights_that_the_nodes_give_them(tmp_pat
             async with server.client(ann.text) as anns, server.client(bob.text) as bobs, server.client() as nobodys:
                 assert refusal(await nobodys.get("/v1/agents")) == (401, "UNAUTHENTICATED")
                 assert refusal(await anns.get("/v1/events?agent=bob/1")) == (403, "DENIED")
+                del nobodys.headers["Authorization"]
+                nobodys.cookies = (await anns.post("/v1/session")).cookies
+                assert refusal(await nobodys.get("/v1/events?agent=bob/1")) == (403, "DENIED")
+                assert refusal(await nobodys.post("/v1/agents/ann%2F1/log", json=NOTE)) == (401, "UNAUTHENTICATED")
                 async with events(anns, "/v1/events") as stream:
                     assert refusal(await anns.post("/v1/agents/bob%2F1/log", json=NOTE)) == (403, "DENIED")
                     await bobs.post("/v1/agents/bob%2F1/log", json=NOTE)

@@ -356,12 +356,12 @@ async def test_status_of_each_and_of_who_is_gone() -> None:
         gone, there, named = started
         there.members = [cluster_pb2.Member(node_id=node.name, client_endpoint=node.endpoint) for node in started]
         await gone.stop()
-        statuses = {status.endpoint: status for status in await client.statuses()}
+        statuses = {status.endpoint: status for status in await client.statuses(timeout_s=30)}
         assert set(statuses) == {node.endpoint for node in started}
         assert isinstance(statuses[gone.endpoint].error, tallystick.Unavailable)
         for node in (there, named):
             status = statuses[node.endpoint].status
-            assert status is not None
+            assert status is not None, statuses[node.endpoint].error
             assert (status.node_id, status.role) == (node.name, tallystick.Role.FOLLOWER)
         assert (await client.status()).node_id in ("n2", "n3")
         assert (await client.status(named.endpoint)).node_id == "n3"
