@@ -29,8 +29,12 @@ AMOUNTS = st.integers(-1000, 1000)
 
 
 def _letter(number: int) -> str:
-    """Each number has a letter of its own: ASCII at first, then of two, three and four bytes."""
-    return chr(0x21 + number) if number < 60 else chr((0xA1, 0x4E00, 0x1F300)[number % 3] + number)
+    """Each number has a character of its own: ASCII at first, then of two, three and four bytes.
+
+    Each of them counts as a word, since `set` replaces whole words and the model follows single characters.
+    """
+    first = "!#$%&*+=¡«»¿"
+    return first[number] if number < len(first) else chr((0x4E00, 0x20000)[number % 2] + number)
 
 
 def _place(share: float, length: int) -> int:
