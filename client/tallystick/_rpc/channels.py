@@ -52,14 +52,17 @@ class ReplaceableChannel(abc.ABC):
     def __init__(self, first: grpc.aio.Channel) -> None:
         self._channel = first
         self._is_closed = False
-        self._closing: asyncio.Task[None] | None = None
+        self._replaced: dict[asyncio.Task[None], grpc.aio.Channel] = {}
+        """The earlier channels that still have calls, by the task that closes each."""
 
     async def close(self, grace_s: float | None) -> None:
-        """Close the channel, and wait for the end of the one that it replaced."""
+        """Close the channel, and those that it replaced."""
         self._is_closed = True
-        await self._channel.close(grace_s)
-        if self._closing is not None:
-            await self._closing
+        replaced = dict(self._replaced)
+        for task in replaced:
+            task.cancel()
+        for channel in (self._channel, *replaced.values()):
+            await channel.close(grace_s)
 
     def _method(self, kind: str, *method: object, **serializers: object) -> Callable[..., object]:
         def call(*request: object, **options: object) -> object:
@@ -77,7 +80,11 @@ class ReplaceableChannel(abc.ABC):
         """Return the channel for the next call, after replacing it if that is due."""
 
     def _replace(self, open_new: Callable[[], grpc.aio.Channel]) -> None:
-        self._closing = asyncio.create_task(self._channel.close(None))
+        # Calls keep their channel until they end. Closing it under them would raise `CancelledError` in their tasks,
+        # which would then end without a word.
+        closing = asyncio.create_task(self._channel.close(math.inf))
+        self._replaced[closing] = self._channel
+        closing.add_done_callback(self._replaced.pop)
         self._channel = open_new()
 
 

@@ -84,3 +84,19 @@ async def test_all_ports_and_links_use_the_new_files_and_bad_ones_change_nothing
         for node, before in logged.items():  # links would fall back to gRPC if TCP had the old files
             assert "CERTIFICATE_VERIFY_FAILED" not in node.log_text()[before:]
     addresses.close()
+
+
+async def test_edits_are_still_replicated_after_a_reload(tmp_path: Path) -> None:
+    async with (
+        Cluster(tmp_path, node_ids="ab", certs=make_certs(tmp_path / "certs")) as cluster,
+        cluster.connect(timeout_s=WAIT_S) as client,
+        client.context("plan") as plan,
+    ):
+        plan.counter("n").add(1)
+        await plan.flush()
+        await asyncio.gather(*(hang_up(cluster, node_id, "tls_reloaded") for node_id in "ab"))
+        for node_id in "ab":  # A comparison is the first new call on the channel that the stream of edits uses.
+            async with cluster.connect(nodes=node_id, timeout_s=WAIT_S) as checking:
+                await checking.verify_contexts()
+        plan.counter("n").add(1)
+        await plan.flush()
