@@ -71,7 +71,7 @@ def addresses():
 @pytest.mark.timeout(400)
 async def test_an_operator_follows_the_page_and_gets_each_protection(tmp_path, addresses, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    make, settings, install, rules, enforce, program, back_up = blocks(PRODUCTION_PAGE)
+    _as_root, make, settings, install, status, rules, enforce, program, back_up = blocks(PRODUCTION_PAGE)
     operator, certs = Operator(tmp_path, addresses), tmp_path / "certs"
     await operator.shell(make.text)
     endpoints = [operator.here(f"{host}:7420") for host in MACHINES.values()]
@@ -84,12 +84,13 @@ async def test_an_operator_follows_the_page_and_gets_each_protection(tmp_path, a
                 return all(each.status and each.status.leader_id for each in await client.statuses())
 
             await until(have_formed, within_s=120)
+            assert "a, b, c: encrypted" in await operator.shell(status.text)
+            exports = "".join(line for line in status.text.splitlines(keepends=True) if line.startswith("export"))
             (tmp_path / "access.json").write_text(rules.text)
-            assert "a, b, c: encrypted" in await operator.shell(enforce.text)
+            await operator.shell(exports + enforce.text)
             await Reader("", tmp_path).run_block(
                 PRODUCTION_PAGE, replace(program, text=operator.here(program.text)), {}
             )
-            exports = "".join(line for line in enforce.text.splitlines(keepends=True) if line.startswith("export"))
             await operator.shell(exports + back_up.text)
             for each in await client.statuses():
                 assert (each.status.alarms, each.status.access_mode) == ((), "enforce")
