@@ -110,5 +110,12 @@ class _LazyGroup(Group):
 def main() -> None:
     """A replicated state store for AI agents.
 
-    `tallystick dev` runs a cluster on this machine; `tallystick status` shows the status of its nodes.
+    To try it, run `tallystick dev`, which starts a cluster on this machine. Other commands connect to that cluster by
+    default. To use another cluster or a store in a folder, pass --endpoints after the command.
+
+    \b
+    Examples:
+      tallystick status
+      tallystick agent list --endpoints ./agents
+      tallystick agent show --help
     """

@@ -263,11 +263,18 @@ def grant(
 ) -> None:
     """Give WHO a right.
 
-    WHO is the name in a certificate or of a token, oidc:SUBJECT, group:NAME, or '*' for anyone with an identity. RIGHT
-    is read, write, delete, manage, answer or send in a NAMESPACE; or status, operate, backup or admin in the cluster.
-    Separate several by commas. NAMESPACE and PATTERN are a name, or a prefix followed by *, and may contain {me}.
+    WHO is the name in a certificate, the name of a token, oidc:SUBJECT, group:NAME, or '*' for anyone with an identity.
 
-    To take a right away, edit the output of `show`, and `apply` it.
+    In a NAMESPACE, RIGHT is read, write, delete, manage, answer or send. For the whole cluster, it is status, operate,
+    backup or admin. Separate several rights with commas. NAMESPACE and PATTERN are each a name, or a prefix followed by
+    *, and may contain {me}.
+
+    To take a right away, edit the output of `access show`, and give it to `access apply`.
+
+    \b
+    Examples:
+      tallystick access grant worker read,write support
+      tallystick access grant monitor status
     """
     may = tuple(dict.fromkeys(_read_right(each) for each in right.split(",")))
     _check_place(may, within, has_names=bool(agents or contexts))
@@ -293,7 +300,7 @@ def _with_grant(rules: Rules, wanted: Grant) -> Rules:
 
 @access.command()
 @click.argument("what", metavar="TOKEN_ID|NAME")
-@click.option("--name", "is_name", is_flag=True, help="It is a name, although it looks like the id of a token.")
+@click.option("--name", "is_name", is_flag=True, help="Treat the argument as a name, even if it looks like a token id.")
 @connection_options
 def revoke(connection: Connection, what: str, *, is_name: bool) -> None:
     """Revoke a token, or block a name and revoke all its tokens.

@@ -72,15 +72,19 @@ def backup(
 ) -> None:
     """Back up a running cluster.
 
-    The backup contains every namespace and every write that was acknowledged before it started. One node makes it while
-    the cluster keeps serving; choose the node with --endpoints. A backup appears only when it is complete.
-
-    In an existing FOLDER or a bucket it is named by cluster and time: prod-20260131T120000Z.tar. A backup for a bucket
-    is written to TMPDIR first.
-
-    An encrypted node verifies and encrypts its backup itself: this command needs no key.
-
+    The backup contains every namespace, and every write that was acknowledged before it started. One node makes it
+    while the cluster keeps serving; choose the node with --endpoints. The file appears only when it is complete, and
     `tallystick restore` creates a new cluster from it.
+
+    If you name an existing FOLDER or a bucket, the file is named after the cluster and the time, such as
+    prod-20260131T120000Z.tar. A backup for a bucket is written to TMPDIR first.
+
+    An encrypted node verifies and encrypts its backup itself, so this command needs no key.
+
+    \b
+    Examples:
+      tallystick backup backup.tar
+      tallystick backup /var/backups/tallystick --remove-older-than 30d
     """
     repository = find_repository(target)
     if repository is None:

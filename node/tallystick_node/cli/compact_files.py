@@ -49,8 +49,9 @@ def compact_files(
 ) -> None:
     """Give the disk space of removed data back, one node at a time.
 
-    Compacts the databases of NODES, by default of all, the leader last. A node does not serve meanwhile, and needs free
-    space for the data that remains. Only an encrypted folder needs a key.
+    The command compacts the databases of NODES, or of all nodes if you name none, and takes the leader last. While a
+    node is compacted, it serves no calls, and it needs free space for the data that remains. You need a key only for an
+    encrypted folder.
     """
     folder = data_folder or folder_from(connection.endpoints)
     if folder is None:

@@ -166,7 +166,7 @@ branch_option: Final = click.option(
 _OPTIONS: Final = (
     click.option(
         "-e", "--endpoints", "--endpoint", envvar="TALLYSTICK_ENDPOINTS", metavar="HOST:PORT,...",
-        help="Endpoints of the nodes, HOST:PORT,..., or the folder of a store, such as ./agents.  "
+        help="Addresses of the nodes, or the folder of a store, such as ./agents.  "
         f"[default: {DEFAULT_ENDPOINTS}]",
     ),
     click.option(
@@ -175,11 +175,11 @@ _OPTIONS: Final = (
     ),
     click.option(
         "--consistency", type=click.Choice([str(one) for one in tallystick.Consistency]),
-        default="linearizable", show_default=True, help="Read consistency.",
+        default="linearizable", show_default=True, help="How fresh reads must be. Weaker levels may return older data.",
     ),
     click.option(
         "--timeout", "timeout_s", type=click.FloatRange(0.1, 3600), default=10.0, show_default=True,
-        metavar="SECONDS", envvar="TALLYSTICK_TIMEOUT", help="Timeout of a call.",
+        metavar="SECONDS", envvar="TALLYSTICK_TIMEOUT", help="How long to keep trying each call.",
     ),
     click.option("--tls-ca", type=_FILE, envvar="TALLYSTICK_TLS_CA",
                  help="PEM file of the CA that signed the nodes' certificates."),

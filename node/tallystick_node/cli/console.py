@@ -32,8 +32,12 @@ _HOST: Final = "127.0.0.1"
 def console(connection: Connection, port: int, actor: str, *, no_open: bool, read_only: bool) -> None:
     """Open a local web page with agents, questions, contexts and nodes.
 
-    It runs until Ctrl-C, with the rights of these connection options. Anyone on this machine who has the printed link
-    can use it.
+    The console runs until you press Ctrl-C, and has the same rights as this command. Anyone on this machine who has the
+    printed link can use it.
+
+    \b
+    Example:
+      tallystick console --endpoints ./agents
     """
     if importlib.util.find_spec("nicegui") is None:
         raise CliError(

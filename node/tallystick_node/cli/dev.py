@@ -46,19 +46,29 @@ _POLL_S: Final = 0.05
     type=click.IntRange(1, 65535 - 10 * len(_NAMES)),
     default=7420,
     show_default=True,
-    help="Client port of the first node; the next nodes use +10, +20, ... Peers use the port after "
-    "it, HTTP the one after that.",
+    help="Client port of the first node. Each further node adds 10. A node also uses the next two ports, "
+    "for its peers and for HTTP.",
 )
 @click.option(
     "--restore",
     "backup",
     type=click.Path(exists=True, path_type=Path),
     metavar="BACKUP",
-    help="Start with all data of a backup, or of the folder of a store. Only with a new data folder.",
+    help="Start with the data of a backup or of a store in a folder. The data folder must be new.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Print the nodes' logs instead of writing them to files.")
 def dev(count: int, data: Path, port: int, backup: Path | None, verbose: bool) -> None:
-    """Run a cluster on this machine until Ctrl-C."""
+    """Run a cluster on this machine until Ctrl-C.
+
+    With the default ports, other commands find this cluster without --endpoints. The data stays in the --data folder,
+    so the next start continues where this one stopped. A node that dies is not restarted, which lets you try a
+    failover.
+
+    \b
+    Examples:
+      tallystick dev
+      tallystick dev --nodes 1 --port 8420 --data ./scratch
+    """
     nodes = plan(count, data, port)
     _check_folders(data, nodes, is_new=backup is not None)
     cluster_id = _cluster_id(nodes)

@@ -85,8 +85,8 @@ def http(
 ) -> None:
     """Serve the HTTP and JSON API until SIGTERM or Ctrl-C.
 
-    It acts with the rights of these connection options, for every caller who sends its secret as a bearer token. If the
-    folder of --endpoints has no store, it creates one.
+    Callers send the server's secret as a bearer token, and then have the same rights as this command. If --endpoints
+    names a folder without a store, the server creates the store.
     """
     if not all(importlib.util.find_spec(name) for name in ("fastapi", "uvicorn")):
         raise CliError("`http` needs the extra [http]", ExitCode.REFUSED, f"To install it, {install_advice('http')}.")

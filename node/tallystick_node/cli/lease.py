@@ -27,7 +27,10 @@ def lease() -> None:
 @click.option("--held", is_flag=True, help="Only leases that are held now.")
 @connection_options
 def list_leases(connection: Connection, prefix: str, *, held: bool) -> None:
-    """List leases, also ended ones. A lease expires when its holder stops renewing it. With --json: JSON Lines."""
+    """List leases, including those that have ended.
+
+    A lease expires when its holder stops renewing it. With --json, each lease is one line of JSON.
+    """
     asyncio.run(_list(connection, prefix, only_held=held))
 
 
@@ -65,7 +68,10 @@ async def show_one(connection: Connection, name: str, branch: str) -> None:
 @branch_option
 @connection_options
 def release(connection: Connection, name: str, epoch: int, branch: str) -> None:
-    """Release a lease, whoever holds it. Its holder can no longer write, and another can acquire it at once."""
+    """Release a lease, whoever holds it.
+
+    The holder can no longer write, and another process can acquire the lease at once.
+    """
     asyncio.run(release_one(connection, name, epoch, branch))
 
 

@@ -32,7 +32,12 @@ from tallystick_node.cli.errors import CliError, ExitCode, failure_for
 def mcp(connection: Connection, actor: str, max_chars: int, *, write: bool, create: bool) -> None:
     """Serve one namespace to an MCP host, on standard input and output.
 
-    The host starts this command, and ends it by closing its input. Read-only without --write.
+    Put this command into the configuration of your MCP host, which starts it and stops it by closing its input. The
+    model can only read, unless you pass --write.
+
+    \b
+    Example:
+      tallystick mcp --endpoints /var/lib/agents --create --write
     """
     folder = folder_from(connection.endpoints)
     if folder is None and create:

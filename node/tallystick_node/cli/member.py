@@ -134,7 +134,10 @@ async def _add(
 @_NODE_ID
 @connection_options
 def promote(connection: Connection, node_id: str) -> None:
-    """Make a learner a voter. Refused while it is far behind."""
+    """Make a learner a voter.
+
+    The command is refused while the learner is far behind the leader.
+    """
     asyncio.run(_promote(connection, node_id))
 
 
@@ -150,8 +153,8 @@ async def _promote(connection: Connection, node_id: str) -> None:
 def remove(connection: Connection, node_id: str, yes: bool) -> None:
     """Remove a node from the cluster, running or not.
 
-    Refused without --yes if too few of the remaining voters are connected for a majority: the cluster could not accept
-    writes.
+    If too few of the remaining voters are connected to form a majority, the cluster could no longer accept writes. The
+    command is then refused, unless you pass --yes.
     """
     asyncio.run(_remove(connection, node_id, yes=yes))
 

@@ -14,7 +14,10 @@ from tallystick_node.cli.output import write_json
 @click.command()
 @connection_options
 def namespaces(connection: Connection) -> None:
-    """List the namespaces that have agents or contexts. With --json: JSON Lines."""
+    """List the namespaces that have agents or contexts.
+
+    With --json, each namespace is one line of JSON.
+    """
     asyncio.run(_show(connection))
 
 

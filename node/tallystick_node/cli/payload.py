@@ -35,8 +35,8 @@ def payload() -> None:
 def put(connection: Connection, file: Path) -> None:
     """Upload a file and print a JSON reference to it.
 
-    FILE - is standard input. Store the reference in an agent's state. Only missing chunks are sent. A payload that no
-    log refers to is deleted after a day (--payload-grace-s).
+    Store the reference in an agent's state, because a payload that no log refers to is deleted after a day (the node's
+    --payload-grace-s). Only the chunks that the cluster lacks are sent. Use - as FILE to read standard input.
     """
     asyncio.run(put_one(connection, file))
 
@@ -55,10 +55,10 @@ async def put_one(connection: Connection, file: Path) -> None:
 @click.option("--overwrite", is_flag=True, help="Overwrite the file if it exists.")
 @connection_options
 def get(connection: Connection, name: str, file: Path, *, overwrite: bool) -> None:
-    """Download a payload to a file (-: standard output).
+    """Download a payload to a file.
 
-    PAYLOAD is its id, or the JSON that `put` printed. FILE appears only when it is complete; run again after an
-    interruption to resume.
+    PAYLOAD is the payload's id, or the JSON that `payload put` printed. Use - as FILE to write to standard output. FILE
+    appears only when it is complete. If the download is interrupted, run the command again to resume it.
     """
     if file != _STDIO and file.exists() and not overwrite:
         raise CliError(f"{file} exists", ExitCode.REFUSED, "Choose another name, or add --overwrite.")
@@ -84,7 +84,10 @@ async def get_one(connection: Connection, name: str, file: Path) -> None:
 @payload.command("list")
 @connection_options
 def list_payloads(connection: Connection) -> None:
-    """List payloads, by id. With --json: JSON Lines."""
+    """List payloads, by id.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(list_all(connection))
 
 

@@ -21,10 +21,13 @@ _WIDTH = 100
 
 @click.command()
 @click.option("--agent", metavar="AGENT", shell_complete=complete_agent, help="Only questions of this agent.")
-@click.option("--follow", "-f", is_flag=True, help="Continue with new questions until Ctrl-C.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new questions until Ctrl-C.")
 @connection_options
 def questions(connection: Connection, agent: str | None, *, follow: bool) -> None:
-    """List the open questions of agents, oldest first. With --json: JSON Lines."""
+    """List the open questions of agents, oldest first.
+
+    Use `tallystick answer` to answer a question. With --json, each question is one line of JSON.
+    """
     asyncio.run(_list(connection, agent, follow=follow))
 
 
@@ -68,7 +71,14 @@ def _accepts(question: Question) -> str:
 def answer(connection: Connection, question: str, value: str, agent: str | None) -> None:
     """Answer an open question of an agent.
 
-    VALUE is `yes` or `no`, or else a text or JSON that fits the question.
+    `tallystick questions` shows the ID of each question and which answers it accepts. For a yes-or-no question, VALUE
+    is `yes` or `no`. For any other question, it is text or JSON. Answer a LangGraph interrupt with `true` or `false`,
+    because `no` would arrive as text.
+
+    \b
+    Examples:
+      tallystick answer ID yes
+      tallystick answer ID '{"amount": 30}'
     """
     asyncio.run(_answer(connection, question, value, agent))
 

@@ -101,19 +101,23 @@ def restore(
 ) -> None:
     """Create the data folder of a node from a backup.
 
-    BACKUP is a file or s3:// URL made by `tallystick backup`, the folder of a store that no program uses, or the data
-    folder of a stopped node. If it is a folder or s3://BUCKET/PREFIX with backups, the newest one is used.
+    BACKUP is a file or s3:// URL made by `tallystick backup`, the folder of a store that no program is using, or the
+    data folder of a stopped node. If you name a folder or s3://BUCKET/PREFIX with several backups, the newest is used.
 
-    Give the settings that `tallystick serve` will run the node with. The data folder must be empty, and the cluster id
-    new.
+    Give the same settings that `tallystick serve` will run the node with. The data folder must be empty, and the
+    cluster id must be new. For a cluster of several nodes, name all of them with --member, and run this command for
+    each node with the same BACKUP.
 
-    For a cluster of several nodes, name all with --member and run this for each of them with the same BACKUP.
+    Runs and schedules of workflows stay on hold until you run `tallystick run resume`. Access rules are restored
+    without their tokens, and a store in a folder gets no rules.
 
-    Access rules are restored without their tokens. A store in a folder gets no rules.
+    A node's folder is encrypted if the settings have encryption_key. A store's folder is encrypted if
+    TALLYSTICK_STORE_KEY is set.
 
-    Runs and schedules of workflows are held until `tallystick run resume`.
-
-    The folder is encrypted if the settings have encryption_key; that of a store, if TALLYSTICK_STORE_KEY is set.
+    \b
+    Examples:
+      tallystick restore backup.tar --store ./restored
+      tallystick restore backup.tar --config node.toml
     """
     if keep_tokens and store is not None:
         raise CliError("a store in a folder has no access rules and no tokens", ExitCode.USAGE, "Remove --keep-tokens.")

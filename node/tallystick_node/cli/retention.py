@@ -88,8 +88,12 @@ def set_retention(
 ) -> None:
     """Replace the retention policy of the namespace.
 
-    Limits that are not given are removed. Nothing is deleted until the next run; check first with `tallystick retention
-    plan`.
+    Any limit that you leave out is removed from the policy. Nothing is deleted until retention runs next. To see what a
+    policy would remove, try it with `tallystick retention plan` first.
+
+    \b
+    Example:
+      tallystick retention set --max-age 30d --max-mutations 1000
     """
     policy = RetentionPolicy(max_age_s, max_mutations or 0, max_log_bytes, archive)
     if keep_all == _is_bounded(policy) or (keep_all and archive):
@@ -111,9 +115,10 @@ async def set_policy(connection: Connection, policy: RetentionPolicy) -> None:
 def plan(
     connection: Connection, prefix: str, max_age_s: int, max_mutations: int | None, max_log_bytes: int, archive: str
 ) -> None:
-    """Show what retention would remove, and what blocks it. Changes nothing. With --json: JSON Lines.
+    """Show what retention would remove, and what blocks it.
 
-    With limits, show what they would remove instead of the current policy.
+    This command changes nothing. If you give limits, it shows what they would remove in place of the current policy.
+    With --json, the output is JSON Lines.
     """
     policy = RetentionPolicy(max_age_s, max_mutations or 0, max_log_bytes, archive)
     if archive and not _is_bounded(policy):
@@ -142,10 +147,10 @@ async def show_plan(connection: Connection, prefix: str, policy: RetentionPolicy
 @click.option("--prefix", default="", help="Agent name prefix.")
 @connection_options
 def run(connection: Connection, prefix: str) -> None:
-    """Run retention now, and show what was removed. With --json: JSON Lines.
+    """Run retention now, and show what was removed.
 
-    The leader also runs it regularly (--retention-every-s). Exit code 3 if it could not finish, for example because an
-    archive is not writable.
+    The leader also runs retention regularly (the node's --retention-every-s). The exit code is 3 if it could not
+    finish, for example because an archive is not writable. With --json, the output is JSON Lines.
     """
     asyncio.run(run_now(connection, prefix))
 

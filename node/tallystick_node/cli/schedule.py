@@ -23,7 +23,10 @@ def schedule() -> None:
 @click.option("--prefix", default="", help="Only schedules of the agents whose names begin with this.")
 @connection_options
 def list_schedules(connection: Connection, prefix: str) -> None:
-    """List schedules with their next times. With --json: JSON Lines."""
+    """List schedules with their next times.
+
+    With --json, each schedule is one line of JSON.
+    """
     asyncio.run(list_all(connection, prefix))
 
 

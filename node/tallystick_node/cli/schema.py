@@ -61,7 +61,10 @@ def schema() -> None:
 @click.argument("subject", metavar="[SUBJECT]", required=False)
 @connection_options
 def list_schemas(connection: Connection, subject: str | None) -> None:
-    """List schema versions, of all subjects or of SUBJECT. With --json: JSON Lines, without the schemas."""
+    """List schema versions, of all subjects or of SUBJECT.
+
+    With --json, the output is JSON Lines, without the schemas.
+    """
     asyncio.run(list_all(connection, subject))
 
 
@@ -117,7 +120,8 @@ def check(
 ) -> None:
     """Check a schema or a value without registering it.
 
-    Checks whether `register` would accept the JSON Schema in FILE, and whether a value is valid. Exit code 1 if not.
+    The command checks whether `schema register` would accept the JSON Schema in FILE, and whether the --value is valid.
+    The exit code is 1 if a check fails.
     """
     document = None if file is None and model is None else _schema(file, model)
     if document is None and value is None:
@@ -165,7 +169,7 @@ def register(
 ) -> None:
     """Register the next version of a schema.
 
-    FILE is a JSON Schema; `-`: standard input. Registering the newest version again changes nothing.
+    FILE is a JSON Schema, or - for standard input. Registering the newest version again changes nothing.
     """
     document = _schema(file, model)
     asyncio.run(register_one(connection, subject, document, Compatibility(compatibility), version or 0))
@@ -204,8 +208,8 @@ def migrate(
 ) -> None:
     """Migrate the states of agents to a schema version.
 
-    PREFIX selects the agents by name. Run it again after an interruption to continue. Exit code 1 if a state
-    could not be migrated; the others are.
+    PREFIX selects the agents by name. If the command is interrupted, run it again to continue. If a state cannot be
+    migrated, the other states still are, and the exit code is 1.
     """
     knowledge = [part for text in known for part in python_objects.load_upcasters(text)]
     if not asyncio.run(migrate_all(connection.knowing(knowledge), prefix, to_version, with_branches=branches)):

@@ -64,9 +64,14 @@ def setting_options(command: Callable[..., None]) -> Callable[..., None]:
 def serve(config_file: Path | None, exit_with_parent: int | None, **flags: object) -> None:
     """Run one node until SIGTERM or Ctrl-C.
 
-    Give each setting as a flag (--node-id a), an environment variable (TALLYSTICK_NODE_ID=a) or a line of the --config
-    file (node_id = "a"). Flags override variables, variables override the file. Without --member, the node is a cluster
-    of its own. On SIGHUP, the node reads its TLS files again.
+    You can give each setting as a flag (--node-id a), as an environment variable (TALLYSTICK_NODE_ID=a), or as a line
+    of the --config file (node_id = "a"). Flags override variables, and variables override the file. Without --member,
+    the node forms a cluster of its own. On SIGHUP, the node reads its TLS files again.
+
+    \b
+    Examples:
+      tallystick serve --node-id a --data-folder ./data
+      tallystick serve --config node.toml
     """
     if exit_with_parent is not None:
         _die_with(exit_with_parent)

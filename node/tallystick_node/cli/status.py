@@ -61,7 +61,10 @@ _TLS_REFUSAL_S: Final = 0.5
               show_default=True, help="Refresh interval of --watch.")  # fmt: skip
 @connection_options
 def status(connection: Connection, watch: bool, interval_s: float) -> None:
-    """Show the status of each node. Exit code 3 without a leader, 6 if the nodes belong to different clusters."""
+    """Show the status of each node.
+
+    The exit code is 3 if there is no leader, and 6 if the nodes belong to different clusters.
+    """
     if watch:
         asyncio.run(_watch(connection, interval_s))
     else:

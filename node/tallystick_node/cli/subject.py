@@ -44,9 +44,10 @@ def erase(
 ) -> None:
     """Destroy the key of the subject NAME.
 
-    Then no copy of its values can be read, in backups neither.
+    Afterwards, no copy of the subject's values can be read, not even in backups.
 
-    Exits with 1 if the store has no key for NAME: it was erased before, or the name or the store is another.
+    The exit code is 1 if there is no key for NAME. Either the key was erased before, or you gave the wrong name or the
+    wrong store of keys.
     """
     keys = _open_keys(keys_folder, vault_mount, vault_path, vault_address)
     if not yes:

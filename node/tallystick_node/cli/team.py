@@ -53,7 +53,10 @@ async def _checkpoint(connection: Connection, name: str, prefix: str, agents: Se
 @team.command("list")
 @connection_options
 def list_cuts(connection: Connection) -> None:
-    """List the team checkpoints of the namespace, oldest first. With --json: JSON Lines, without their agents."""
+    """List the team checkpoints of the namespace, oldest first.
+
+    With --json, each checkpoint is one line of JSON, without its agents.
+    """
     asyncio.run(_list(connection))
 
 
@@ -96,11 +99,12 @@ async def _show_one(connection: Connection, name: str) -> None:
 @connection_options
 @upcasters_option
 def rollback(connection: Connection, name: str) -> None:
-    """Roll all agents back to a team checkpoint, all or none. Their histories stay.
+    """Roll all agents back to a team checkpoint, all or none.
 
-    Refused if one of them writes meanwhile or is under a lease, or if the states are too large for one transaction:
-    then use `agent fork-team` at the revision of the checkpoint. States that were migrated to another schema version
-    since need the upcasters.
+    The agents keep their histories. The rollback is refused if an agent writes in the meantime or is under a lease, or
+    if the states are too large for one transaction. In that case, fork the agents from Python: call `client.fork_team`
+    with the revision of the checkpoint. If a state has been migrated to another schema version since the checkpoint,
+    pass the upcasters with --with.
     """
     asyncio.run(_rollback(connection, name))
 

@@ -63,8 +63,8 @@ def verify() -> None:
 def verify_cluster(connection: Connection, prefix: str) -> None:
     """Verify every log and state on every node.
 
-    Checks the hash chain of each log, branches included: of the namespace that --namespace names, or of all. With
-    --json: JSON Lines, one for each branch.
+    The command checks the hash chain of each log and its branches, in all namespaces unless you pass --namespace. With
+    --json, each branch is one line of JSON.
     """
     source = click.get_current_context().get_parameter_source("namespace")
     has_namespace = source is not ParameterSource.DEFAULT

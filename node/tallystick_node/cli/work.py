@@ -67,7 +67,7 @@ class _Started(NamedTuple):
 @click.option(
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
-@click.option("--previews", is_flag=True, help="Store the arguments of each step in short, for the console.")
+@click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
 @connection_options
 @upcasters_option
 def work(
@@ -84,10 +84,15 @@ def work(
     """Execute the runs of workflows until SIGTERM or Ctrl-C.
 
     MODULE is the name of a Python module or a file, found from the current folder. The worker runs all workflows that
-    the module defines or imports; MODULE:NAME selects one.
+    the module defines or imports. To select a single workflow, write MODULE:NAME.
 
-    After SIGTERM or Ctrl-C it finishes the steps in progress, and hands its runs back for other workers. A second
+    After SIGTERM or Ctrl-C, the worker finishes the steps in progress and hands its runs to other workers. A second
     signal ends it at once.
+
+    \b
+    Examples:
+      tallystick work app.flows
+      tallystick work app/flows.py --endpoints ./agents
     """
     workflows = load_workflows(modules)
     handler = logging.StreamHandler()

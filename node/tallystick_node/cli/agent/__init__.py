@@ -26,7 +26,11 @@ from tallystick_node.cli.errors import Group
 
 @click.group(cls=Group)
 def agent() -> None:
-    """Inspect and change agents: logs, states, branches."""
+    """Inspect and change agents: logs, states, branches.
+
+    Each agent has a JSON state and a log of the mutations that led to it. A seq is the number of a mutation in that
+    log. Start with `tallystick agent list` and `tallystick agent show AGENT`.
+    """
 
 
 for _commands in (

@@ -42,7 +42,15 @@ def fork(
     *,
     at_turn: bool,
 ) -> None:
-    """Create a branch of an agent's log. No data is copied. With --json: an object as in `branches`."""
+    """Create a branch of an agent's log.
+
+    The branch shares the earlier history with its parent, so no data is copied. With --json, the new branch is printed
+    in the same form as by `agent branches`.
+
+    \b
+    Example:
+      tallystick agent fork support trial --at-seq 1
+    """
     if sum(at is not None for at in (at_seq, at_checkpoint, at_time)) + at_turn > 1:
         raise click.UsageError("use only one of --at-seq, --at-checkpoint, --at-time and --at-turn")
     time = None if at_time is None else parse_time(at_time)
@@ -71,7 +79,8 @@ async def _fork(
 def fork_team(connection: Connection, prefix: str, new: str, branch: str) -> None:
     """Create a branch of several agents together.
 
-    Forks all agents whose names begin with PREFIX at the same point in time, atomically. With --json: JSON Lines.
+    All agents whose names begin with PREFIX are forked atomically, at the same point in time. With --json, the output
+    is JSON Lines.
     """
     asyncio.run(_fork_team(connection, prefix, branch, new))
 
@@ -94,7 +103,8 @@ async def _fork_team(connection: Connection, prefix: str, branch: str, new: str)
 def list_branches(connection: Connection, name: str) -> None:
     """List an agent's branches as a tree.
 
-    Each branch is shown below its parent. With --json: JSON Lines, by name.
+    Each branch is shown below its parent. With --json, each branch is one line of JSON, and the branches are sorted by
+    name.
     """
     asyncio.run(_list(connection, name))
 
@@ -130,7 +140,10 @@ def _beginning(info: BranchInfo) -> str:
 @YES
 @connection_options
 def delete_branch(connection: Connection, name: str, branch: str, yes: bool) -> None:
-    """Delete a branch with its own mutations. Its parent stays. Refused while other branches start from it."""
+    """Delete a branch with its own mutations.
+
+    The parent branch is not changed. You cannot delete a branch while other branches start from it.
+    """
     if not yes:
         confirm(f"branch {branch} of {name}")
     asyncio.run(_delete(connection, name, branch))

@@ -30,10 +30,15 @@ _COLUMNS = ("agent", "branch", "what", "read up to", "ends at")
 @click.argument("b", metavar="B@SEQ")
 @connection_options
 def compare(connection: Connection, a: str, b: str) -> None:
-    """Show whether one mutation happened before another. Also shows why.
+    """Show whether one mutation happened before another.
 
-    A mutation comes after everything that its writer had read, and after all earlier mutations of its log. Write a
-    mutation as AGENT@SEQ, on a branch AGENT#BRANCH@SEQ; without @SEQ, the end of the log is meant.
+    The output also explains why. A mutation comes after everything that its writer had read, and after all earlier
+    mutations of its own log. Write a mutation as AGENT@SEQ, or as AGENT#BRANCH@SEQ on a branch. Leave out @SEQ for the
+    end of the log.
+
+    \b
+    Example:
+      tallystick agent compare planner@2 support@1
     """
     asyncio.run(compare_points(connection, a, b))
 
@@ -62,8 +67,8 @@ async def compare_points(connection: Connection, a: str, b: str) -> None:
 def changed(connection: Connection, points: tuple[str, ...], *, follow: bool) -> None:
     """Show which logs changed after the given mutations.
 
-    Name the last mutation that was read of each log: AGENT@SEQ, on a branch AGENT#BRANCH@SEQ. With --json: one object;
-    with --follow: JSON Lines.
+    For each log, name the last mutation that was read, as AGENT@SEQ or AGENT#BRANCH@SEQ. With --json, the output is one
+    object, or JSON Lines if you also pass --follow.
     """
     asyncio.run(show_changed(connection, points, follow=follow))
 

@@ -28,7 +28,10 @@ _COLUMNS = ("checkpoint", "seq", "step", "made", "by", "pinned", "pending", "met
 @branch_option
 @connection_options
 def list_checkpoints(connection: Connection, name: str, branch: str, limit: int, **filters: Unpack[Filters]) -> None:
-    """List an agent's checkpoints, oldest first. With --json: JSON Lines."""
+    """List an agent's checkpoints, oldest first.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(_list(connection, name, branch, limit, filters))
 
 

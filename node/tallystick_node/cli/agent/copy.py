@@ -19,7 +19,8 @@ from tallystick_node.cli.output import write_json
 def copy(connection: Connection, name: str, new_name: str, branch: str) -> None:
     """Copy an agent with its history.
 
-    The new agent has the state, mutations and checkpoints of one branch, and is independent of it.
+    The new agent gets the state, mutations and checkpoints of one branch. Later changes to either agent don't affect
+    the other.
     """
     asyncio.run(copy_agent(connection, name, branch, new_name))
 

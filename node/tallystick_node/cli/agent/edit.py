@@ -34,7 +34,7 @@ from tallystick_node.cli.output import indented_json, write_json
     default=DEFAULT_WAIT_S,
     show_default=True,
     metavar="SECONDS",
-    help="Time for the agent to finish its step.",
+    help="How long to wait for the agent to finish its step.",
 )
 @click.option("--force", is_flag=True, help="Write without a pause. The agent may overwrite your changes.")
 @branch_option
@@ -44,7 +44,12 @@ def edit_state(
 ) -> None:
     """Edit the state of an agent.
 
-    A running agent pauses between two steps while the editor is open, and continues with your changes.
+    If the agent is running, it pauses between two steps while the editor is open, and then continues with your changes.
+
+    \b
+    Examples:
+      tallystick agent edit support
+      tallystick agent edit support --file state.json --cause "wrong address"
     """
     try:
         asyncio.run(_edit(connection, name, branch, source, cause, wait_s=wait_s, force=force))

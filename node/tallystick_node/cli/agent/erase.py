@@ -37,8 +37,9 @@ NOT_REACHED: Final = (
 def erase(connection: Connection, name: str, wait_s: int, yes: bool) -> None:
     """Remove an agent from the files of all nodes.
 
-    Also for an agent that was deleted before. Each node rewrites its database, and needs free space for a copy. Exits
-    with 3 if a node has not finished, and with 1 if archives or other files are left for you to remove.
+    This also works for an agent that you have already deleted. Each node rewrites its database, and needs free space
+    for a copy of it. The exit code is 3 if a node has not finished yet, and 1 if archives or other files are left for
+    you to remove.
     """
     if not yes:
         confirm(f"agent {name} with its branches, questions and payloads")

@@ -84,8 +84,8 @@ def export_log(
 ) -> None:
     """Export an agent's log to a file.
 
-    `tallystick verify export` checks it without a cluster. FILE appears only when it is complete. It is plain
-    unless a key is given, also if the cluster is encrypted.
+    `tallystick verify export` can check the file without a cluster. FILE appears only when it is complete. It is not
+    encrypted unless you give a key, even if the cluster is encrypted.
     """
     if file.exists() and not overwrite:
         raise CliError(f"{file} exists", ExitCode.REFUSED, "Choose another name, or add --overwrite.")

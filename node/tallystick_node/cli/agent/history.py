@@ -44,8 +44,14 @@ _actor_option = click.option(
 def show_diff(connection: Connection, name: str, before: str, after: str, branch: str) -> None:
     """Show how an agent's state changed between two points.
 
-    FROM and TO are a seq, the name of a checkpoint, or "head" (the default of TO). Write checkpoint:NAME if the name
-    looks like one of the others. With --json: a JSON Patch (RFC 6902) with "before" added.
+    FROM and TO are each a seq, the name of a checkpoint, or "head" for the newest state. TO is "head" by default. If
+    the name of a checkpoint is a number or "head", write checkpoint:NAME. With --json, the output is a JSON Patch (RFC
+    6902) whose operations also have the old value as "before".
+
+    \b
+    Examples:
+      tallystick agent diff support 1
+      tallystick agent diff support 1 2
     """
     asyncio.run(_diff(connection, name, branch, before, after))
 
@@ -87,7 +93,10 @@ def _change_line(change: StateChange) -> Text:
 @connection_options
 @upcasters_option
 def undo(connection: Connection, name: str, branch: str, resolve: MergeResolver | None, actor: str | None) -> None:
-    """Undo the newest change of the state. Its inverse is appended."""
+    """Undo the newest change of the state.
+
+    This appends the inverse of the change, so the history keeps both.
+    """
     wanted: _Rewrite = lambda history: history.undo(actor=actor, resolve=resolve)  # noqa: E731
     asyncio.run(_rewrite(connection, name, branch, wanted, "nothing to undo"))
 
@@ -116,7 +125,10 @@ def redo(connection: Connection, name: str, branch: str, resolve: MergeResolver 
 def revert(
     connection: Connection, name: str, branch: str, seq: int, last: int | None, resolve: MergeResolver | None
 ) -> None:
-    """Revert the mutation SEQ. Later changes stay."""
+    """Revert the mutation SEQ, and keep later changes.
+
+    If a later change conflicts with the revert, nothing is written unless you pass --resolve.
+    """
 
     def rewrite(history: History) -> Awaitable[MergeResult | None]:
         return history.revert(seq, last=last, resolve=resolve)
@@ -135,7 +147,15 @@ def revert(
 def merge(
     connection: Connection, name: str, source: str, branch: str, resolve: MergeResolver | None, *, dry_run: bool
 ) -> None:
-    """Merge the changes of branch SOURCE into another branch. A three-way merge since their newest common point."""
+    """Merge the changes of branch SOURCE into another branch.
+
+    The target is the branch that --branch names. This is a three-way merge, starting from the newest point that both
+    branches share. If they conflict, nothing is written unless you pass --resolve.
+
+    \b
+    Example:
+      tallystick agent merge support trial --dry-run
+    """
     wanted: _Rewrite = lambda history: history.merge(source, resolve=resolve, preview=dry_run)  # noqa: E731
     asyncio.run(_rewrite(connection, name, branch, wanted, "nothing to merge", others="both sides", is_preview=dry_run))
 

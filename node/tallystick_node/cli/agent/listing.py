@@ -26,7 +26,7 @@ _OVERVIEW_CALLS: Final = 200
 
 
 @click.command("list")
-@click.option("--prefix", default="", help="Agent name prefix.")
+@click.option("--prefix", default="", help="Only agents whose names begin with this.")
 @click.option(
     "--limit", type=click.IntRange(1, 100_000), default=1000, show_default=True, help="Maximum number of agents."
 )
@@ -50,7 +50,17 @@ def list_agents(
     paths: Sequence[str],
     last: int | None,
 ) -> None:
-    """List agents; with --path, those that have it. With --json: JSON Lines."""
+    """List agents.
+
+    The list shows who holds each agent's lease, and the error that ended its run, if any. With --path, it shows that
+    part of each state, and leaves out the agents that don't have it. With --json, each agent is one line of JSON.
+
+    \b
+    Examples:
+      tallystick agent list --prefix chat/
+      tallystick agent list --state waiting
+      tallystick agent list --path /goal
+    """
     shows_states = states or paths or last is not None
     if activity is not None:
         if shows_states:

@@ -29,11 +29,19 @@ from tallystick_node.cli.output import compact_json, console, write_json
     show_default=True,
     help="Maximum number of mutations.  [default: none with --follow --after]",
 )
-@click.option("-f", "--follow", is_flag=True, help="Continue with new mutations, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new mutations until Ctrl-C.")
 @branch_option
 @connection_options
 def log(connection: Connection, name: str, after: int | None, limit: int, follow: bool, branch: str) -> None:
-    """List an agent's mutations, oldest first. With --json: JSON Lines."""
+    """List an agent's mutations, oldest first.
+
+    Without --after, the list has the newest mutations. With --json, each mutation is one line of JSON.
+
+    \b
+    Examples:
+      tallystick agent log support --follow
+      tallystick agent log support --after 0 --limit 10
+    """
     asyncio.run(show_log(connection, name, branch, after, limit, follow=follow))
 
 

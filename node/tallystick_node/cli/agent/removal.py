@@ -46,7 +46,7 @@ def delete_checkpoint(
 ) -> None:
     """Delete checkpoints, all or none.
 
-    Their metadata goes with them. The mutations stay until `agent compact`.
+    Their metadata is deleted too. The mutations stay in the log until you run `agent compact`.
     """
     if not yes:
         confirm(f"{pluralize(len(set(checkpoints)), 'checkpoint')} of agent {name}")
@@ -120,7 +120,10 @@ async def compact_log(connection: Connection, name: str, branch: str, before: in
 @YES
 @connection_options
 def delete_team(connection: Connection, prefix: str, all_agents: bool, yes: bool) -> None:
-    """Delete all agents with a name prefix. Up to 1,000 go at once, more in batches."""
+    """Delete all agents with a name prefix.
+
+    Up to 1,000 agents are deleted at once. A larger team is deleted in batches.
+    """
     if bool(prefix) == all_agents:
         raise click.UsageError("use either --prefix or --all")
     if not yes:

@@ -23,7 +23,12 @@ from tallystick_node.cli.output import write_json
 def send(connection: Connection, name: str, message: str, key: str | None) -> None:
     """Send a message to an agent's inbox.
 
-    MESSAGE is JSON, or else text. It stays in the inbox until a workflow of the agent calls `receive`.
+    MESSAGE is read as JSON if it is valid JSON, and as text otherwise. It stays in the inbox until a workflow of the
+    agent calls `receive`. Sending a message does not start a run.
+
+    \b
+    Example:
+      tallystick agent send table/7 soup --key order-1
     """
     asyncio.run(send_one(connection, name, read_value(message)[0], key or uuid.uuid4().hex))
 

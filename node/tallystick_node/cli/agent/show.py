@@ -29,8 +29,8 @@ _ROLE_STYLES = {"user": "bold green", "assistant": "bold blue"}
 
 @click.command()
 @AGENT
-@click.option("--at-seq", type=click.IntRange(0), help="Seq of a mutation: the state after it.")
-@click.option("--at-checkpoint", metavar="NAME", help="Name of a checkpoint: the state at it.")
+@click.option("--at-seq", type=click.IntRange(0), help="Show the state after the mutation with this seq.")
+@click.option("--at-checkpoint", metavar="NAME", help="Show the state at this checkpoint.")
 @click.option("--at-time", metavar="TIME", help='The state at this time: ISO 8601, UTC by default, or "10m ago".')
 @click.option("--raw", is_flag=True, help="Show a framework's thread or session as it is stored, not as messages.")
 @part_options
@@ -47,7 +47,16 @@ def show(
     last: int | None,
     branch: str,
 ) -> None:
-    """Show an agent's state, now or at an earlier point."""
+    """Show an agent's state, now or at an earlier point.
+
+    A framework's thread or session is shown as messages, unless you pass --raw.
+
+    \b
+    Examples:
+      tallystick agent show support
+      tallystick agent show support --at-time "10m ago"
+      tallystick agent show support --path /messages --last 5
+    """
     if sum(at is not None for at in (at_seq, at_checkpoint, at_time)) > 1:
         raise click.UsageError("use only one of --at-seq, --at-checkpoint and --at-time")
     time = None if at_time is None else parse_time(at_time)
@@ -99,11 +108,18 @@ async def _show(
 @click.command("conversation")
 @AGENT
 @click.option("--last", type=click.IntRange(1), default=MESSAGES, show_default=True, help="Number of messages.")
-@click.option("--at-seq", type=click.IntRange(0), help="Seq of a mutation: the conversation after it.")
+@click.option("--at-seq", type=click.IntRange(0), help="Show the conversation as it was at this seq.")
 @branch_option
 @connection_options
 def show_conversation(connection: Connection, name: str, last: int, at_seq: int | None, branch: str) -> None:
-    """Show the messages of a thread or session."""
+    """Show the messages of a thread or session.
+
+    The framework that stored them does not have to be installed.
+
+    \b
+    Example:
+      tallystick agent conversation langgraph/THREAD/graph --last 10
+    """
     asyncio.run(_show_conversation(connection, name, branch, at_seq, last))
 
 

@@ -45,9 +45,9 @@ def part_options(command: CommandT) -> CommandT:
         "paths",
         metavar="POINTER",
         multiple=True,
-        help="Only this part of the state, such as /plan/0. Repeated: an object of the parts by path.",
+        help="Show only this part of the state, such as /plan/0. Repeat it to get several parts.",
     )
-    last = click.option("--last", type=click.IntRange(0), help="Of a list, only this many items at its end.")
+    last = click.option("--last", type=click.IntRange(0), help="Show only this many items from the end of a list.")
     return path(last(command))
 
 
@@ -92,7 +92,8 @@ def show_states(
 ) -> None:
     """Show an agent's states at several points.
 
-    A POINT is a seq or the name of a checkpoint; write checkpoint:NAME if that is a number. With --json: JSON Lines.
+    A POINT is a seq or the name of a checkpoint. If the name is a number, write checkpoint:NAME. With --json, each
+    state is one line of JSON.
     """
     asyncio.run(_show_states(connection, name, branch, points, parts(paths, last)))
 

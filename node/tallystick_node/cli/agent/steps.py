@@ -48,8 +48,13 @@ _DIGEST_CHARS = 8
 def show_steps(connection: Connection, name: str, branch: str, status: str | None, limit: int) -> None:
     """List an agent's steps, grouped by run.
 
-    Shows the newest steps in the order in which they ran, each with its newest attempt. With --json: JSON Lines,
-    ordered by name.
+    The list has the newest steps in the order in which they ran, each with its latest attempt. With --json, each step
+    is one line of JSON, and the steps are sorted by name.
+
+    \b
+    Examples:
+      tallystick agent steps support
+      tallystick agent steps support --status begun
     """
     asyncio.run((_write if connection.as_json else _show)(connection, name, branch, status, limit))
 
@@ -120,8 +125,13 @@ def shortened(text: str) -> str:
 def end_step(connection: Connection, name: str, step: str, branch: str, result: str | None, failed: str | None) -> None:
     """End a step whose program died.
 
-    Use it if the outcome of a side effect is unknown. First look it up in the service that was called, by the effect
-    key that `agent steps --json` shows.
+    Use this command when the outcome of a side effect is unknown. First ask the service that the step called whether
+    the effect happened, using the effect key that `agent steps --json` shows. Then pass --result if it did, or --failed
+    if it did not.
+
+    \b
+    Example:
+      tallystick agent end-step billing charge-7 --result '{"paid": true}'
     """
     if (result is None) == (failed is None):
         raise click.UsageError("give either --result or --failed")

@@ -43,8 +43,13 @@ _STATE_CHARS: Final = 160
 def show(connection: Connection, name: str, at: str | None, after: str | None) -> None:
     """Show the content of a context, now or at an earlier point.
 
-    A NUMBER counts the updates merged by the node that answers (choose a node with -e). A TIME is ISO 8601, UTC by
-    default, or "10m ago", and shows the content of that node at that time. A VERSION is the same on every node.
+    --at takes a NUMBER, a TIME or a VERSION. A NUMBER counts the updates that the answering node has merged, so choose
+    a node with -e. A TIME selects what that node had at the time; write it in ISO 8601 (UTC by default) or as "10m
+    ago". A named VERSION is the same on every node.
+
+    \b
+    Example:
+      tallystick context show plan --at "10m ago"
     """
     point = None if at is None else parse_at(at)
     cursor = None if after is None else Cursor.from_json(after)
@@ -70,9 +75,14 @@ async def _show(connection: Connection, name: str, at: At | None, after: Cursor 
 @ACTOR
 @connection_options
 def set_key(connection: Connection, name: str, root: str, key: str, value: str, cause: str, actor: str) -> None:
-    """Set a key of a map. Waits until a majority has it on disk.
+    """Set a key of a map.
 
-    VALUE is JSON; anything else is stored as text.
+    The command waits until a majority of the nodes has the edit on disk. VALUE is read as JSON if it is valid JSON, and
+    as text otherwise.
+
+    \b
+    Example:
+      tallystick context set plan tasks t1 '{"status": "open"}'
     """
     asyncio.run(_set(connection, name, (root, key, value), cause=cause, actor=actor))
 
@@ -95,7 +105,10 @@ async def _set(connection: Connection, name: str, what: tuple[str, str, str], *,
 @click.argument("root", metavar="[ROOT]", default="")
 @connection_options
 def blame(connection: Connection, name: str, root: str) -> None:
-    """Show who wrote the current content, of one root or all. With --json: JSON Lines."""
+    """Show who wrote the current content, of one root or all.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(_blame(connection, name, root))
 
 
@@ -126,7 +139,10 @@ def _blame_row(line: BlameLine) -> list[Text]:
 @click.option("-w", "--watch", is_flag=True, help="Show each change, until Ctrl-C.")
 @connection_options
 def presence(connection: Connection, name: str, watch: bool) -> None:
-    """List the clients that have a context open. With --json: an array; with --watch, one on each line."""
+    """List the clients that have a context open.
+
+    With --json, the output is an array. With --watch as well, each change prints the array on a new line.
+    """
     asyncio.run(_presence(connection, name, watch=watch))
 
 

@@ -23,7 +23,7 @@ _VALUE_CHARS: Final = 60
 
 @click.command()
 @NAME
-@click.option("--only", "only_actor", metavar="ACTOR", default="", help="Author of the edits.")
+@click.option("--only", "only_actor", metavar="ACTOR", default="", help="Only edits of this author.")
 @click.option("--after", type=click.IntRange(0), help="Update number to start after.  [default: the newest edits]")
 @click.option(
     "--limit",
@@ -32,12 +32,13 @@ _VALUE_CHARS: Final = 60
     show_default=True,
     help="Maximum number of edits.  [default: none with --follow --after]",
 )
-@click.option("-f", "--follow", is_flag=True, help="Continue with new edits, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new edits until Ctrl-C.")
 @connection_options
 def log(connection: Connection, name: str, only_actor: str, after: int | None, limit: int, follow: bool) -> None:
-    """List the edits of a context, oldest first. With --json: JSON Lines.
+    """List the edits of a context, oldest first.
 
-    Each node numbers the edits in the order in which it merged them, and keeps the last 200,000.
+    Each node numbers the edits in the order in which it merged them, and keeps the last 200,000. With --json, the
+    output is JSON Lines.
     """
     asyncio.run(_log(connection, name, only_actor, after, limit, follow=follow))
 
@@ -97,7 +98,10 @@ def _show_edit(connection: Connection, edit: Edit) -> None:
 @click.option("--limit", type=LIMIT, default=100, show_default=True, help="Maximum number of pairs.")
 @connection_options
 def overlaps(connection: Connection, name: str, after: int, limit: int) -> None:
-    """List concurrent edits of the same key or text range. With --json: JSON Lines."""
+    """List concurrent edits of the same key or text range.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(_overlaps(connection, name, after, limit))
 
 
@@ -133,7 +137,10 @@ async def _overlaps(connection: Connection, name: str, after: int, limit: int) -
 @NAME
 @connection_options
 def versions(connection: Connection, name: str) -> None:
-    """List the named versions of a context. With --json: JSON Lines."""
+    """List the named versions of a context.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(_versions(connection, name))
 
 

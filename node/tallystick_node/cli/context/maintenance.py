@@ -30,8 +30,8 @@ _NAMED: Final = 10
 def verify(connection: Connection, name: str, everywhere: bool, deep: bool) -> None:
     """Check that all voters store the same documents.
 
-    Checks CONTEXT, or the whole namespace. Exit code 1 if they differ. While documents are edited, nodes may differ
-    briefly.
+    Without CONTEXT, the command checks the whole namespace. The exit code is 1 if the nodes differ, which they may do
+    briefly while a document is being edited.
     """
     if name and everywhere:
         raise click.UsageError("use either CONTEXT or --all")
@@ -85,8 +85,8 @@ def _differing(found: Verified) -> CliError:
 def compact(connection: Connection, name: str, actor: str) -> None:
     """Rebuild a context as a new epoch.
 
-    This removes its history, its deleted keys and its writer ids.
-    Edits wait meanwhile, and late ones may be handed back to their authors. To free space, prefer `trim`.
+    This removes the context's history, deleted keys and writer ids. Edits have to wait until it is done, and edits that
+    arrive late may be handed back to their authors. If you only want to free space, use `context trim`.
     """
     asyncio.run(_compact(connection, name, actor=actor))
 

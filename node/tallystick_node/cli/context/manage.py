@@ -32,7 +32,10 @@ _SCHEMA_CHARS: Final = 1000
 @click.option("--limit", type=LIMIT, default=1000, show_default=True, help="Maximum number of contexts.")
 @connection_options
 def list_contexts(connection: Connection, prefix: str, limit: int) -> None:
-    """List contexts. With --json: JSON Lines."""
+    """List contexts.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(_list(connection, prefix, limit))
 
 
@@ -105,7 +108,10 @@ async def _create(
 @NAME
 @connection_options
 def describe(connection: Connection, name: str) -> None:
-    """Show a context's size, writers and epoch. Also its deleted items, for each node."""
+    """Show a context's size, writers and epoch.
+
+    The output also counts the deleted items (tombstones). The figures are those of the node that answers.
+    """
     asyncio.run(_describe(connection, name))
 
 

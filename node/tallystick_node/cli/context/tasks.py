@@ -24,7 +24,10 @@ TASK: Final = click.argument("task", metavar="TASK")
 @BOARD
 @connection_options
 def claims(connection: Connection, name: str, board: str) -> None:
-    """List who has claimed or finished the tasks of a board. With --json: JSON Lines."""
+    """List who has claimed or finished the tasks of a board.
+
+    With --json, the output is JSON Lines.
+    """
     asyncio.run(_claims(connection, name, board))
 
 
@@ -57,7 +60,10 @@ async def _claims(connection: Connection, name: str, board: str) -> None:
 @ACTOR
 @connection_options
 def release(connection: Connection, name: str, board: str, task: str, epoch: int | None, actor: str) -> None:
-    """End the claim of a task, for example of a program that died. Others can claim it then."""
+    """End the claim of a task.
+
+    Use this command if the program that claimed the task has died. Other programs can then claim the task.
+    """
     asyncio.run(_release(connection, name, (board, task), epoch, actor=actor))
 
 

@@ -10,7 +10,10 @@ from tallystick_node.cli.run import control, listing, output
 
 @click.group(cls=Group)
 def run() -> None:
-    """Start, inspect, cancel and retry runs of workflows."""
+    """Start, inspect, cancel and retry runs of workflows.
+
+    You identify a run by its agent and its id, which `tallystick run list` shows.
+    """
 
 
 for _command in (

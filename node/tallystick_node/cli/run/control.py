@@ -52,10 +52,10 @@ def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[s
 )  # fmt: skip
 @click.option("--id", "run_id", metavar="ID", help="Id of the run. The same id returns the same run.")
 @click.option("--at", metavar="TIME", help="When the run is due: ISO 8601, UTC by default.")
-@click.option("--in", "delay_s", metavar="DURATION", callback=read_duration, help="The run is due after this: 10m.")
+@click.option("--in", "delay_s", metavar="DURATION", callback=read_duration, help="Start after a delay, such as 10m.")
 @click.option(
     "--run-timeout", "limit_s", metavar="DURATION", callback=read_duration,
-    help="Cancel the run if it has not ended this long after a worker first took it: 1h.",
+    help="Cancel the run if it takes longer than this, such as 1h, from when a worker first takes it.",
 )  # fmt: skip
 @click.option(
     "--if-busy", type=click.Choice(["queue", "reject", "interrupt"]), default="queue", show_default=True,
@@ -79,7 +79,13 @@ def start(
 ) -> None:
     """Start a run of a workflow for an agent, and print its id.
 
-    Each ARGUMENT and VALUE is JSON, or else text. A worker executes the run: see `tallystick work`.
+    This command only stores the run. A worker executes it, so you also need `tallystick work` or a program with a
+    worker. Each ARGUMENT and VALUE is read as JSON if it is valid JSON, and as text otherwise.
+
+    \b
+    Examples:
+      tallystick run start greeter greet Ann --wait
+      tallystick run start greeter greet --kwarg name=Ann --in 10m
     """
     if at is not None and delay_s:
         raise click.UsageError("use only one of --at and --in")
@@ -143,7 +149,7 @@ async def _ended(handle: RunHandle[JSON]) -> RunInfo:
 def cancel(connection: Connection, name: str, run_id: str, *, force: bool) -> None:
     """Cancel a run and its children.
 
-    A queued run ends at once. A run that has begun ends when a worker has run its cleanup.
+    A queued run ends at once. A run that has begun ends when a worker has executed its cleanup code.
     """
     asyncio.run(_cancel(connection, name, run_id, force=force))
 
@@ -164,7 +170,7 @@ async def _cancel(connection: Connection, name: str, run_id: str, *, force: bool
 def retry(connection: Connection, name: str, run_id: str) -> None:
     """Queue a failed run again.
 
-    It keeps the results of its steps, and forgets only the error that ended it.
+    The run keeps the results of its finished steps, and forgets only the error that ended it.
     """
     asyncio.run(_retry(connection, name, run_id))
 
@@ -193,8 +199,8 @@ async def _report(connection: Connection, handle: RunHandle[JSON]) -> RunInfo | 
 def resume(connection: Connection) -> None:
     """Let the runs and schedules of a restored store start again.
 
-    A restore holds them in all namespaces, since they may have finished after the backup was taken. First cancel those
-    that must not happen again.
+    After a restore, the runs and schedules of all namespaces are on hold, because a run may have finished after the
+    backup was taken. Cancel the runs that must not happen again, and then use this command.
     """
     asyncio.run(_resume(connection))
 

@@ -43,7 +43,15 @@ _VALUE_CHARS: Final = 2000
 def list_runs(
     connection: Connection, statuses: Sequence[str], workflow: str, agent: str, prefix: str, limit: int
 ) -> None:
-    """List runs, the newest first. With --json: JSON Lines."""
+    """List runs, the newest first.
+
+    If a run is not running, the list says why. With --json, each run is one line of JSON.
+
+    \b
+    Examples:
+      tallystick run list --status failed
+      tallystick run list --agent greeter
+    """
     if agent and prefix:
         raise click.UsageError("use only one of --agent and --prefix")
     asyncio.run(_list(connection, statuses, workflow, agent, prefix, limit))
@@ -87,7 +95,7 @@ def _row(run: RunInfo) -> list[Text]:
 def show(connection: Connection, name: str, run_id: str) -> None:
     """Show a run with its steps, usage, and result or error.
 
-    If the run is not running, this says why.
+    If the run is not running, the output says why.
     """
     asyncio.run(_show(connection, name, run_id))
 

@@ -24,9 +24,9 @@ from tallystick_node.cli.run.listing import RUN_ID, check_done
 def output(connection: Connection, name: str, run_id: str, after: int) -> None:
     """Print what a run emits, until the run has ended.
 
-    Texts are joined, and each other value gets a line of JSON. If a step is attempted again, a line on stderr says
-    that its earlier output no longer counts; for a run that has already ended, that output is left out. With --json:
-    JSON Lines with every event.
+    Pieces of text are joined, and any other value is printed as a line of JSON. If a step is attempted again, a line on
+    stderr says that its earlier output no longer counts. For a run that has already ended, the earlier output is left
+    out. With --json, every event is printed as one line of JSON.
     """
     asyncio.run(_follow(connection, name, run_id, after))
 
