@@ -1,0 +1,106 @@
+"""What `test_docs.py` can't try of the how-to pages: commands that wait for a server, and timers of days."""
+
+import asyncio
+import json
+import runpy
+import shlex
+import socket
+import sys
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+
+import tallystick
+from tallystick.testing import SimCluster
+from tests.cluster.harness.docs import Reader, blocks
+from tests.support import http_api
+from tests.wait import until
+
+
+def program(page):
+    """All Python of a page, as one program."""
+    return "\n".join(block.text for block in blocks(page) if block.language == "python")
+
+
+def commands(page):
+    return [shlex.split(line) for block in blocks(page) if block.language == "sh" for line in block.text.splitlines()]
+
+
+@asynccontextmanager
+async def running(folder, *words, **options):
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", *words, cwd=folder, **options)
+    try:
+        yield
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def test_the_chat_streams_and_refunds_after_an_approval(tmp_path):
+    page = "docs/how-to/chat.md"
+    (tmp_path / "chat.py").write_text(program(page))
+    (server, app, *_), (variable,), *requests = commands(page)
+
+    async def curl(words):
+        (path,) = (word.removeprefix("$API/") for word in words if word.startswith("$API/"))
+        response = await (http.post(path, json=json.loads(words[-1])) if "--json" in words else http.get(path))
+        return response.raise_for_status().text
+
+    async def is_asked():
+        return "refund-17" in await curl(questions)
+
+    hello, first_output, refund, questions, answer, second_output, state = requests
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd, port = listener.fileno(), listener.getsockname()[1]
+        url = variable.removeprefix("API=").replace(":8000/", f":{port}/") + "/"
+        async with running(tmp_path, server, app, "--fd", str(fd), pass_fds=[fd]), http_api.http_client(url) as http:
+            await curl(hello)
+            assert "help?" in await curl(first_output)
+            await curl(refund)
+            await until(is_asked, "the turn asks")
+            await curl(answer)
+            assert "Order 17 is refunded." in await curl(second_output)
+            messages = json.loads(await curl(state))["state"]["messages"]
+    assert [each["role"] for each in messages] == ["user", "assistant", "user", "assistant", "tool", "assistant"]
+
+
+async def test_a_refund_is_approved_on_the_command_line(tmp_path):
+    page, store = "docs/how-to/approvals.md", tmp_path / "agents"
+    (tmp_path / "refunds.py").write_text(program(page))
+    reader = Reader(str(store), tmp_path)
+    work, start, _, answer, _ = (["tallystick_node.cli", *words[1:]] for words in commands(page))
+
+    async def questions():
+        return [question.id async for question in client.questions()]
+
+    async with tallystick.connect(store) as client, running(tmp_path, *work):
+        assert await questions() == []
+        await reader.command(sys.executable, "-m", *start)
+        assert await until(questions, "the run asks") == ["pay-812"]
+        await reader.command(sys.executable, "-m", *answer)
+        assert await client.agent("orders/812").get_run("first").result(timeout_s=30) == "refunded"
+
+
+def test_the_timers_fire_on_time(capsys, tmp_path):
+    (tmp_path / "morning.py").write_text(program("docs/how-to/timers.md"))
+    names = runpy.run_path(str(tmp_path / "morning.py"), run_name="morning")
+    briefing, onboard, confirm = names["briefing"], names["onboard"], names["confirm"]
+
+    async def scenario(cluster):
+        async with cluster.connect() as client, client.worker(briefing, onboard, confirm):
+            zone = "America/New_York"
+            await client.agent("bob").schedule("morning", briefing, "bob", zone, cron="0 7 * * *", timezone=zone)
+            await names["on_signup"](client, "ann")
+            await names["on_payment"](client, "ann")
+            onboarding = await client.agent("onboarding").start(onboard, "ann")
+            assert await (await client.agent("booking").start(confirm, "ann")).result() == "expired"
+            await onboarding.result()
+            assert await client.agent("users/ann").get_run("trial-reminder").status() == "cancelled"
+            return [run.started async for run in client.runs(agent="bob")]
+
+    with SimCluster(nodes=1, seed=1) as cluster:
+        started = cluster.run(scenario)
+    assert [each.replace(second=0, microsecond=0) for each in started] == [
+        datetime(2026, 1, day, 12, tzinfo=UTC) for day in (3, 2, 1)
+    ]
+    printed = capsys.readouterr().out
+    assert (printed.count("Good morning, bob!"), printed.count("How is it going?")) == (3, 1)
