@@ -1,18 +1,39 @@
-"""Tallystick: a replicated state store for AI agents.
+"""Tallystick is a replicated state store for AI agents, with durable execution.
+
+`connect` returns a `Client`, and `Client.agent` returns an `Agent`, which has a JSON state and a log of its changes.
+`Agent.run` calls a function so that it can continue after a crash, without repeating the steps that had finished.
 
 Example:
+    import asyncio
+
     import tallystick
-    from tallystick import ops
 
-    async with tallystick.connect("127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440", namespace="demo") as client:
-        agent = client.agent("migrator")
-        snap = await agent.rehydrate()
-        await agent.append(ops.set("/next_batch", 2), ops.append("/done", 1), cause="tool:copy#17")
-        await agent.checkpoint("batch-1", metadata={"step": 1})
-        async for event in client.watch(agent="migrator", after=snap.revision):
-            ...
+    @tallystick.step
+    async def draft(text):
+        return f"About '{text}': we are on it."  # Ask a model here.
 
-`tallystick.sync.connect` returns a blocking client with the same methods. `tallystick.errors` has the exceptions.
+    async def support(agent, tickets):
+        return [await draft(text) for text in tickets]
+
+    async def main():
+        async with tallystick.connect("./agents") as client:
+            print(await client.agent("support").run(support, ["Where is my parcel?"]))
+
+    asyncio.run(main())
+
+The client uses asyncio. For code without an event loop, `tallystick.sync.connect` returns a blocking client with the
+same methods.
+
+A method with the parameter `timeout_s` is retried at all known nodes until that many seconds have passed, unless its
+description gives the parameter another meaning. The default is the `timeout_s` of `connect`, which the calls that start
+and manage workflows always use. Reads take `consistency`, whose default also comes from `connect`.
+
+Most writes take `idempotency_key` and `expected_seq`. Writes with the same idempotency key are applied only once, and
+the client makes a key if you pass none. With `expected_seq`, a write is refused unless the last mutation of the log has
+this sequence number (seq). Pass 0 to require an empty log.
+
+Failures of the store are raised as subclasses of `TallystickError`. The values that calls return are immutable. Names
+from earlier releases keep working, also where the reference shows only a newer one.
 """
 
 from __future__ import annotations

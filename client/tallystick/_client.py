@@ -71,7 +71,7 @@ STATUS_TIMEOUT_S: Final = 2.0
 
 
 class Client:
-    """Client of one namespace of a cluster. Created by `connect`; use it with `async with`, or call `close`."""
+    """A client for one namespace of a store. `connect` creates it. Use it with `async with`, or call `close`."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class Client:
 
     @property
     def runtime(self) -> Environment:
-        """The clock, randomness, keys and channels that the client uses."""
+        """The clock, randomness, keys and channels that the client uses. Simulations replace them."""
         return self._calls.runtime
 
     @property
@@ -200,7 +200,19 @@ class Client:
     # Agents and teams
 
     def agent(self, name: str, *, branch: str = MAIN) -> Agent:
-        """Return the agent of this name on a branch. It need not exist; nothing is sent."""
+        """Return the agent with this name, through which you read and write its state and run functions.
+
+        This call sends nothing, and the agent doesn't have to exist: its first write creates it.
+
+        Example:
+            agent = client.agent("chat/ann")
+            await agent.update({"language": "en"})
+
+        Args:
+            name: Up to 200 characters from `A-Z a-z 0-9 . _ : / @ -`. `quote` makes a valid name from any text. Give
+                related agents a common prefix, such as `chat/`, so that you can list and watch them together.
+            branch: The branch of the agent's log. `Agent.fork` creates further branches.
+        """
         return Agent(
             self._calls,
             namespace=self._namespace,
@@ -401,23 +413,32 @@ class Client:
         after: Revision | None = None,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[Event, None]:
-        """Yield committed events, each once and in order. If a node fails, the watch resumes at another one.
+        """Follow the changes of agents as they happen, and yield each committed event once and in order.
 
-        It also leaves a node that is cut off from the leader, within 8 seconds, if it can reach one that is not.
+        If a node fails, the watch continues at another node without losing an event. It also leaves a node that is cut
+        off from the leader within 8 seconds, if it can reach a better one. To continue after a restart of your program,
+        keep the `revision` of the last event that you handled, and pass it as `after`.
 
-        Events of an agent come from all of its branches; each event names its branch. Under access rules, those of
-        agents and contexts that this client may not read are left out.
+        The events of an agent come from all of its branches, and each event names its branch. With access control,
+        events of agents and contexts that this client may not read are left out.
+
+        Example:
+            snapshot = await client.agent("support").rehydrate()
+            async for event in client.watch(agent="support", after=snapshot.revision):
+                if isinstance(event, tallystick.MutationEvent):
+                    print(event.mutation.seq, event.mutation.operations)
 
         Args:
-            agent: only this agent. Not together with `prefix`.
-            prefix: only agents with this name prefix. Without `agent` and `prefix`: all agents and contexts of the
-                namespace.
-            after: events after this revision; None: events from the first step of the iteration on.
-            timeout_s: how long to retry without reaching any node; None: without limit.
+            agent: Watch only the agent with this name. You can't combine it with `prefix`.
+            prefix: Watch only the agents whose names begin with this. Without `agent` and `prefix`, the watch covers
+                all agents, and also yields the namespace's events: `ContextEvent`, `TeamCheckpointEvent`,
+                `TeamCheckpointDeletedEvent`, `SchemaEvent` and `RetentionEvent`.
+            after: Begin after this revision. By default, the watch begins when you start to iterate over it.
+            timeout_s: How many seconds to keep trying while no node can be reached. By default, there is no limit.
 
         Raises:
-            Compacted: the events after the revision are no longer kept, or the cluster was restored or created again
-                since: rehydrate, then watch from there.
+            Compacted: The events after the revision are no longer kept, or the cluster has since been restored or
+                created again. Read the state again, and watch from the revision of that read.
         """
         check_text(agent=agent, prefix=prefix)
         if agent is not None and prefix is not None:
@@ -537,24 +558,27 @@ class Client:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Answer an open question. Each is answered once.
+        """Answer a question that an agent has asked with `Agent.ask`, so that its run continues.
+
+        Each question can be answered only once. `questions` lists the open ones.
 
         Example:
             async for question in client.questions():
                 await client.answer(question.id, input(question.value) == "yes")
 
         Args:
-            id: `Question.id`.
-            value: `True` or `False`, or JSON that fits `Question.response_schema`.
-            agent: the agent that asks; needed if several use this id.
-            cause: the reason for the answer, for the record.
-            idempotency_key: the key in the `metadata` of this call's `Undecided`. The repetition returns if the
-                question has this call's answer, and never answers a later question with the same id.
+            id: The `Question.id`.
+            value: `True` or `False`, or a JSON value that fits `Question.response_schema`.
+            agent: The name of the agent that asks. You need it only if several agents use this id.
+            cause: Why you gave this answer. This text is stored with the answer.
+            idempotency_key: To repeat a call that has raised `Undecided`, pass the key from that error's `metadata`.
+                The repeated call succeeds if the question has your answer, and never answers a later question that
+                has the same id.
 
         Raises:
-            NotFound: there is no such question, or it has ended.
-            Conflict: `QUESTION_ANSWERED`, it was already answered.
-            Invalid: the answer does not fit the question, or the key is not one that `Undecided` has named.
+            NotFound: There is no such question, or it has ended.
+            Conflict: The question has already been answered (`QUESTION_ANSWERED`).
+            Invalid: The answer doesn't fit the question, or the key doesn't come from an `Undecided` of this call.
         """
         await self._questions.answer(id, value, agent, timeout_s, cause, idempotency_key)
 
@@ -579,19 +603,27 @@ class Client:
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
     ) -> Worker:
-        """Execute the runs of these workflows within a block: `async with client.worker(turn): ...`.
+        """Execute the runs of these workflows for as long as an `async with` block lasts.
 
-        Workers in any number of processes share the runs, and take over those of a worker that has died.
+        Workers in any number of processes share the runs, and they take over the runs of a worker that has died. When
+        the block ends, the worker lets the steps in progress finish and hands its runs back for others to continue.
+
+        Example:
+            async with client.worker(turn, remind, concurrency=20) as worker:
+                await worker.wait()  # Keep working until this task is cancelled.
 
         Args:
-            concurrency: how many runs it executes at the same time. A run that only waits gives up its place.
-            prefix: only for the agents whose names begin with this. It needs the rights `read` and `write` there.
-            ttl_s: duration of its leases. In a cluster, the runs of a dead worker continue after this time.
-            grace_s: how long leaving the block waits for the steps in progress.
+            workflows: The functions to execute, each decorated with `tallystick.workflow`.
+            concurrency: How many runs the worker executes at the same time. A run that only waits gives up its place.
+            prefix: Take only the runs of agents whose names begin with this. With access control, the worker needs the
+                rights `read` and `write` for these agents.
+            ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
+                after this time.
+            grace_s: How many seconds the end of the block waits for the steps in progress.
 
         Raises:
-            Invalid: a workflow is not of the client's kind: the asyncio client runs coroutine functions, the blocking
-                one plain functions.
+            Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
+                the blocking client runs plain functions.
         """
         return self._worker(workflows, None, concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
 
@@ -603,7 +635,7 @@ class Client:
         prefix: str = "",
         agent: str = "",
     ) -> AsyncGenerator[RunInfo, None]:
-        """Yield the runs of workflows, the newest first, without their arguments and results.
+        """Yield the runs of workflows, the newest first, without their arguments, results and errors.
 
         Example:
             async for run in client.runs(status="failed"):
@@ -639,27 +671,34 @@ class Client:
         after: Cursor | None = None,
         timeout_s: float | None = None,
     ) -> Context:
-        """Return a shared document as a local replica: `async with client.context("plan") as plan: ...`.
+        """Open a shared context, which is a document that several agents can edit at the same time.
 
-        Opening waits for a node. If the local store already holds the document, it waits 2 s at most and then works
-        offline.
+        Use the result with `async with`. Your edits change a local copy at once, are sent in the background, and merge
+        with the edits of others. The local copy belongs to the thread of the client's event loop.
+
+        Opening the context waits for a node. If the local copy is already on disk, it waits for at most 2 seconds, and
+        then lets you work offline.
+
+        Example:
+            async with client.context("plan") as plan:
+                plan.map("tasks")["book a flight"] = "done"
+                await plan.flush()  # Wait until a majority of the nodes has the edit.
 
         Args:
-            create: create the context if it does not exist.
-            schema: see `create_context`. An existing context gets the roots that its schema lacks; other differences
-                are logged as a warning.
-            seed: initial content of a new context: roots by name (an object becomes a map, an array a list, a string a
-                text), or a Yjs update of client id 1.
-            store: file of the local copy, which outlives the process; None: a file in the client's `data_folder`, or
-                memory if it has none.
-            after: a cursor that the replica must have reached before opening returns, for example one from another
-                agent.
-            timeout_s: time limit of opening, and the default of later calls; None: the client's.
+            create: Create the context if it doesn't exist.
+            schema: The roots of the document and their types, as for `create_context`. An existing context gets the
+                roots that its schema lacks, and other differences are logged as a warning.
+            seed: The initial content of a new context, as a dict of roots by name. A dict in it becomes a map, a list
+                becomes a list, and a string becomes a text. You can also pass a Yjs update of client id 1.
+            store: A file for the local copy, so that unsent edits outlive the process. The default is a file in the
+                client's `data_folder`, or memory if the client has no such folder.
+            after: A `Cursor`, for example from another agent. Opening waits until the local copy has reached it.
+            timeout_s: The time limit in seconds for opening, and the default for later calls of the context.
 
         Raises, when it is opened:
-            Unavailable: no node answers in time.
-            NotFound: the context does not exist and `create` is False, or it was deleted since the local copy was made.
-            Conflict: another process has the store open.
+            Unavailable: No node has answered in time.
+            NotFound: The context doesn't exist and `create` is False, or it was deleted after the local copy was made.
+            Conflict: Another process is using the file of the local copy.
         """
         check_text(context=name)
         from tallystick.contexts.open_context import ContextFactory  # imports pycrdt, which few programs need

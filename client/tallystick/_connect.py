@@ -44,38 +44,53 @@ def connect(
     redact: bool = False,
     previews: bool = False,
 ) -> Client:
-    """Create a client of one namespace. It connects with its first call.
+    """Create a client for a cluster, or for a store in a folder.
+
+    The function returns at once, and the client connects when you make its first call. Use one client for your whole
+    program, and close it at the end, either with `async with` or by calling `Client.close`.
 
     Example:
-        client = tallystick.connect("./agents")  # a store in this folder; no server is needed
+        async with tallystick.connect("./agents") as client:  # A store in a folder needs no server.
+            print(await client.agent("support").get_state())
 
     Args:
-        endpoints: a folder of this machine, as a `Path` or as text that begins with `/`, `./`, `../` or `~/`; or
-            addresses `host:port`, in a list or separated by commas; one is enough to find the leader. None: those of
-            the variable `TALLYSTICK_ENDPOINTS`, or else of `tallystick dev`, as for the command line.
-        namespace: the namespace of the agents and contexts. None: "default"; without `endpoints`, that of the variable
-            `TALLYSTICK_NAMESPACE`, if it is set.
-        tls: the certificates; None: plaintext connections.
-        token: a token or JWT as text, the `Path` of a file with one, or a function that returns one. Needs `tls`, and
-            implies `pinned`. A file is read again when it changes; a function, on a thread, when its token is refused.
-        consistency: the default consistency of reads.
-        timeout_s: the default time limit of a call, retries included.
-        actor: the name of the writer, stored with each mutation.
-        data_folder: the folder for local copies of contexts; None: in memory.
-        pinned: use only these endpoints, not the ones that nodes report; for inspecting a single node.
-        schemas: upcasters, and the schema versions that this program supports without one (`tallystick.schemas`).
-        observe: record in each mutation which logs and contexts this client has read. `"task"`: those that the current
-            task has read, or the current thread with `tallystick.sync`, for requests that share a client.
-        tracing: give calls within an OpenTelemetry span their own spans, which nodes continue. Needs the extra `otel`.
-        store_key: encrypts outboxes, local copies of contexts and a store in a folder: 32 bytes, also in Base64 or hex.
-            Plain ones are converted when they are opened. None: that of `TALLYSTICK_STORE_KEY`, if set; "plain": none.
-        store_old_key: stores that have this key get `store_key` instead. None: that of `TALLYSTICK_STORE_OLD_KEY`.
-        secrets: the sources for `Client.secrets` (`tallystick.secrets`). Resolved values are stored as references.
-        redact: store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
-        previews: store the arguments of each step of a run in short, without secrets, for people (`Step.preview`).
+        endpoints: Where the store is. For a folder on this machine, pass a `Path`, or a string that begins with `/`,
+            `./`, `../` or `~/`. For a cluster, pass `host:port` addresses, in a list or separated by commas. One
+            address is enough to find the leader, and a client uses at most 32. The default is the variable
+            `TALLYSTICK_ENDPOINTS` if it is set, and otherwise the addresses of `tallystick dev`.
+        namespace: The namespace of the agents and contexts that the client works with. The default is `"default"`. If
+            you pass no `endpoints`, the variable `TALLYSTICK_NAMESPACE` overrides this default.
+        tls: The certificates for `TLS`. Without them, connections are not encrypted. The files are read again for each
+            new connection, so renewing a certificate needs no restart. If a certificate has expired or doesn't fit its
+            key, calls raise `Unavailable` with a message that says so.
+        token: A token or JWT: a string, the `Path` of a file that holds it, or a function that returns it. A token
+            needs `tls`, in which `ca` alone is enough, and it implies `pinned`. A file is read again when it changes.
+            A function is called again, on a thread, when its token is refused.
+        consistency: The default `Consistency` of reads.
+        timeout_s: The default time limit of a call in seconds, including its retries.
+        actor: The name of the writer, which is stored with each mutation. With TLS, the name in the certificate is
+            stored instead.
+        data_folder: The folder for local copies of shared contexts. By default, they are kept in memory.
+        pinned: Use only the given endpoints, and not those that the nodes report. This helps to inspect a single node.
+        schemas: The upcasters of this program, and the schema versions that it supports without an upcaster.
+        observe: Whether each mutation records which other agents and contexts this client has read. If unrelated
+            requests share the client, pass `"task"` to record only the reads of the current task, or of the current
+            thread with `tallystick.sync`.
+        tracing: Give each call within an OpenTelemetry span a span of its own, which the nodes continue. This needs the
+            extra `otel`.
+        store_key: A key of 32 bytes, also accepted as Base64 or hex, that encrypts a store in a folder, outboxes and
+            local copies of contexts. Unencrypted files are converted when they are opened. The default is the variable
+            `TALLYSTICK_STORE_KEY` if it is set. The value `"plain"` means no encryption.
+        store_old_key: The previous key. Files that still have this key are changed to `store_key`. The default is the
+            variable `TALLYSTICK_STORE_OLD_KEY`.
+        secrets: The sources from which `Client.secrets` resolves secrets, such as `Env` and `Vault`, and at most one
+            store for the keys of persons: `FolderKeys` or `VaultKeys`. If you write a secret that the client has
+            resolved, its reference is stored in its place.
+        redact: Store Tallystick tokens, PEM private keys and AWS key ids as `{"$redacted": "<kind>"}`.
+        previews: Store a short form of the arguments of each step, without secrets, in `Step.preview`.
 
     Raises:
-        Invalid: an endpoint is not a valid address, the timeout is not above 0, or the upcasters have a gap.
+        Invalid: An endpoint is not a valid address, `timeout_s` is not above 0, or the upcasters skip a version.
     """
     if endpoints is None:
         endpoints = os.environ.get("TALLYSTICK_ENDPOINTS") or None

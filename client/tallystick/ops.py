@@ -1,11 +1,15 @@
-"""Operations on the state of an agent: `from tallystick import ops`.
-
-Paths are JSON Pointers (RFC 6901): `/done/0`, `/a~1b` for the key `a/b`, `""` for the whole state. Each function raises
-`Invalid` if the path is not a pointer or the value is not JSON. The nodes refuse operations that do not fit the state.
+"""Operations describe a change of an agent's state. Get them with `from tallystick import ops`, and pass them to
+`Agent.append`.
 
 Example:
-    >>> ops.set("/next_batch", 2)
-    Operation(kind=<OperationKind.SET: 'set'>, path='/next_batch', value_json=b'2')
+    await agent.append(ops.set("/plan/goal", "tidy up"), ops.increment("/revisions"))
+
+A path is a JSON Pointer (RFC 6901), such as `/done/0`, and the path `""` means the whole state. `pointer` builds a path
+from keys that may contain `/` or `~`, and `split_pointer` returns the keys of a path. A value is JSON, with integers of
+at most 64 bits and without NaN, and it may contain `bytes`.
+
+Each function raises `Invalid` if its path is not a pointer or its value is not JSON. If an operation doesn't fit the
+state, the nodes refuse the whole append with `Invalid` and the reason `INVALID_OPERATION`.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ def append(path: str, value: JSONLike) -> Operation:
 
 
 def insert(path: str, value: JSONLike) -> Operation:
-    """Insert the value into a list, before the index at the end of the path."""
+    """Insert the value into a list, before the index at the end of the path. The index `-` is the end of the list."""
     return Operation(OperationKind.INSERT, _pointer(path), encode(value))
 
 

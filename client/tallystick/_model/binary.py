@@ -1,11 +1,16 @@
-"""Bytes in JSON values.
+"""You can put `bytes` anywhere in a state, an event, the result of a step or the metadata of a checkpoint, and you read
+them back as `bytes`.
 
-JSON has no bytes, so they are stored as a string that begins with a mark. Nodes and older clients see a string, and no
-operation can reach into it. Serialized objects are mostly ASCII, and cost little more than their size.
+JSON has no bytes, so they are stored as a string that begins with the character U+FDD0. Nodes, schemas, the command
+line, exports and older clients see this string, and no operation can reach into it. Writing the string back with these
+tools keeps the bytes.
 
-    \\ufdd0bytes:...    a character for each byte: Latin-1, with control characters moved up by 256
-    \\ufdd0base64:...   if that is shorter
-    \\ufdd0text:...     a string of the user's that begins with one of these three marks
+Bytes of which at least two thirds are printable ASCII, such as JSON or msgpack, are stored as `\\ufdd0bytes:` and one
+character for each byte. The characters are those of Latin-1, and the unprintable ones except tab, CR and LF are moved
+up by 256. This takes one byte for each ASCII character and two for any other. Other bytes are stored as
+`\\ufdd0base64:` and their Base64, which takes a third more space. Store large values with `Client.payloads` instead.
+
+Your own strings stay strings. If one begins like these marks, it is stored with `\\ufdd0text:` in front.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Names of agents, branches and checkpoints that are made of any text."""
+"""The name of a namespace, agent, branch or checkpoint has up to 200 characters from `A-Z a-z 0-9 . _ : / @ -`.
+
+To use other text in a name, such as an email address, pass it through `quote`: `quote("ann@example.org")` returns
+`ann@40example.org`, and `unquote` returns the text again. Quoting keeps prefixes and escapes `/`, so you can join
+quoted parts with `/` and list them by prefix. A text that is too long is cut and ends in a hash, and `unquote` can't
+restore it.
+"""
 
 from __future__ import annotations
 

@@ -64,10 +64,12 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT: Final = 7420
 MAX_ENDPOINTS: Final = 32
+"""Endpoints that one client uses."""
 DEFAULT_ENDPOINTS: Final = "127.0.0.1:7420,127.0.0.1:7430,127.0.0.1:7440"
 """Client addresses of the nodes of `tallystick dev`."""
 
-MAX_RESPONSE_BYTES: Final = 24 * 1024 * 1024  # the largest state with a page of mutations
+MAX_RESPONSE_BYTES: Final = 24 * 1024 * 1024
+"""Largest answer that a client accepts, which is enough for the largest state with a page of mutations."""
 
 _OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_send_message_length", MAX_REQUEST_BYTES),

@@ -42,7 +42,9 @@ from tallystick.errors import (
 log = logging.getLogger(__name__)
 
 INITIAL_S: Final = 0.020
+"""Pause after the first failed attempt at a call. It doubles with each further attempt."""
 MAX_S: Final = 1.0
+"""Longest pause between two attempts at a call."""
 FIRST_ATTEMPT_S: Final = 1.5
 """Maximum duration of a first attempt. After that time the other nodes have elected a leader if this one is frozen."""
 ATTEMPT_S: Final = 3.0

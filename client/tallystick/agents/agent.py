@@ -83,10 +83,13 @@ DEFAULT_TAIL: Final = 100
 
 
 class Agent:
-    """One branch of an agent: its log, state and checkpoints. Created by `Client.agent`; holds no connection.
+    """An agent's JSON state, with the log of its changes, its checkpoints and its runs. `Client.agent` returns it.
 
-    Every method may raise `Unavailable` (nothing happened). A write may raise `Undecided` (it may have been applied):
-    retry it with `error.metadata["idempotency_key"]`. `timeout_s` limits the whole call, retries included.
+    The object stands for one branch of the agent, and holds no connection of its own.
+
+    Every method may raise `Unavailable`, which means that nothing has happened. A write may also raise `Undecided`,
+    which means that it may have been applied. To retry such a write safely, pass `error.metadata["idempotency_key"]` as
+    its `idempotency_key`.
     """
 
     def __init__(
@@ -152,7 +155,14 @@ class Agent:
     # Reading the state and the log
 
     async def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
-        """Return the agent's state; `{}` if the agent does not exist. `rehydrate` also returns what came with it."""
+        """Return the agent's current state, or `{}` if the agent doesn't exist yet.
+
+        You get your own copy, so changing it stores nothing. Use `read` if you also need the seq, or if you want an
+        earlier state or only a part of it.
+
+        Example:
+            messages = (await agent.get_state()).get("messages", [])
+        """
         return (await self.rehydrate(tail=0, consistency=consistency, timeout_s=timeout_s)).state
 
     async def read(
@@ -169,26 +179,35 @@ class Agent:
         consistency: Consistency | None = None,
         timeout_s: float | None = None,
     ) -> Snapshot:
-        """Return the state at the head, or at one of: a checkpoint, a seq, a time (last mutation not after it), a turn.
+        """Read the agent's state, either as it is now or as it was at an earlier point (time travel).
 
-        The state is returned as it is stored; `rehydrate` and `upcast` migrate it to the program's schema version.
+        To read an earlier state, pass one of `checkpoint`, `seq`, `time` and `at_turn`. The state is returned as it is
+        stored, whereas `rehydrate` and `upcast` convert it to your program's schema version. If the agent may not exist
+        yet, use `get_state` or `rehydrate`, which return `{}` for a new agent.
 
         Example:
+            snapshot = await agent.read()
+            print(snapshot.seq, snapshot.state)
             newest = (await agent.read(path="/messages", last=10)).state
 
         Args:
-            at_turn: read at the end of the last completed turn; the tail has the later mutations. See `rehydrate`.
-            tail: also return the mutations after the newest checkpoint, at most this many (limit 1000).
-            path: a JSON Pointer; `state` is only this part. A part is not for `upcast`, and `save(merge=True)` does not
-                count it as read.
-            paths: several JSON Pointers instead; `state` is a dict of the parts by path, without the missing ones.
-            last: of each part that is a list, only this many items at its end.
-            consistency: consistency of this read; None: the client's default.
+            checkpoint: Read the state at the checkpoint with this name.
+            seq: Read the state after the mutation with this sequence number.
+            time: Read the state after the last mutation at or before this time, which needs a time zone.
+            at_turn: Read the state at the end of the last completed turn. The tail then has the later mutations.
+            tail: Also return the mutations after the newest checkpoint, up to this many. The maximum is 1,000.
+            path: Return only the part of the state at this JSON Pointer. You can't pass such a part to `upcast`, and
+                `save(merge=True)` doesn't count it as read.
+            paths: Return several parts. `Snapshot.state` is then a dict of the parts by path, without missing parts.
+            last: Of each part that is a list, return only this many items from its end.
+
+        Returns:
+            A `Snapshot` with the `state`, its `seq`, and the `revision` after which a watch can continue.
 
         Raises:
-            NotFound: the agent, or the point of its log, does not exist; or, with `PATH_NOT_FOUND`, the state at
+            NotFound: The agent or the requested point doesn't exist. With the reason `PATH_NOT_FOUND`, the state at
                 `metadata["seq"]` has nothing at `path`.
-            Compacted: retention has removed that point; `metadata["oldest_seq"]` is the oldest one left.
+            Compacted: Retention has removed the requested point. The oldest seq left is in `metadata["oldest_seq"]`.
         """
         request = reads.request_at(self._ref, checkpoint, seq, time, at_turn=at_turn)
         at = request.WhichOneof("at")
@@ -412,25 +431,39 @@ class Agent:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended:
-        """Append one mutation with these operations to the log. The first append creates the agent.
+        """Change the agent's state by appending one mutation to its log.
+
+        When the call returns, the mutation is on the disks of a majority of the nodes. The first append creates the
+        agent.
 
         Example:
-            await agent.append(ops.set("/next_batch", 2), ops.append("/done", 1), cause="tool:copy#17")
-            await agent.append(ops.append("/done", 2), checkpoint="batch-2", metadata={"rows": 500})
+            from tallystick import ops
+
+            await agent.append(ops.set("/status", "busy"), ops.append("/messages", "Hello"))
+            await agent.append(ops.increment("/batches"), checkpoint="batch-1", metadata={"rows": 500})
 
         Args:
-            operations: applied in order, all or none.
-            cause: the reason for the mutation, for the record.
-            checkpoint: create a checkpoint of this name after the mutation: both or none. While a cluster is being
+            operations: Up to 10,000 operations from `tallystick.ops`. They are applied in order, and if one of them is
+                refused, none is applied.
+            cause: Why you made the change. This text is stored with the mutation.
+            trace_id: An id of your own, such as that of a request, which is stored with the mutation.
+            schema_version: The schema version that the state has from this mutation on. You rarely need it, since the
+                client sets the version that your program supports.
+            checkpoint: Also create a checkpoint with this name, atomically with the mutation. While a cluster is being
                 upgraded from version 1, the checkpoint is created by a second request.
-            metadata: a JSON object, for the checkpoint.
-            expected_seq: refuse unless the log ends here (0: unless it is empty).
-            idempotency_key: at most 64 bytes; made by the client if None.
+            metadata: A JSON object to store with the checkpoint.
+            expected_seq: Refuse the write unless the log ends at this seq. Pass 0 to require an empty log.
+            idempotency_key: A string of at most 64 bytes. Repeating the call with the same key returns the first result
+                and changes nothing. By default, the client makes a key for its own retries.
+
+        Returns:
+            An `Appended` with the `seq` and the `revision` of the new mutation.
 
         Raises:
-            AlreadyExists: a checkpoint has this name.
-            Conflict: the log ends elsewhere.
-            Invalid: an operation does not fit the state, or a limit is exceeded.
+            Invalid: An operation doesn't fit the state, or a limit is exceeded.
+            Conflict: The log doesn't end at `expected_seq`.
+            StaleOwner: Another client holds the agent's lease.
+            AlreadyExists: The agent already has a checkpoint with this name.
         """
         mutation = Mutation.of(*operations, cause=cause, trace_id=trace_id, schema_version=schema_version)
         return await self.append_many(
@@ -501,14 +534,21 @@ class Agent:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended:
-        """Set members of the state, as `dict.update` does.
+        """Set top-level keys of the agent's state and leave the other keys alone, as `dict.update` does.
+
+        To change something deeper in the state, or to add to a list, use `append`.
 
         Example:
             await agent.update({"status": "done", "answer": 42})
 
+        Args:
+            members: The keys to set, with their new values.
+            cause, expected_seq, idempotency_key: These work as for `append`.
+
         Raises:
-            Conflict: the log does not end at `expected_seq`.
-            Invalid: the state is not an object, or `members` is empty or too large.
+            Invalid: The state is not a JSON object, or `members` is empty or too large.
+            Conflict: The log doesn't end at `expected_seq`.
+            StaleOwner: Another client holds the agent's lease.
         """
         made = [ops.set(pointer(key), value) for key, value in members.items()]
         return await self.append_many(
@@ -582,9 +622,11 @@ class Agent:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Appended | None:
-        """Save a person's changes of the state in a `pause`, or under the lease that this object has.
+        """Change the state of an agent that may be running, for example to correct it by hand.
 
-        Only what changed since this object last read the state is saved. A run sees it at its next step.
+        Read the state with this object, change it, and pass it to `edit`. The call pauses the agent's run between two
+        steps, saves only what you have changed since your read, and lets the run continue. The run sees the change at
+        its next step. If this object already holds the lease, no pause is needed.
 
         Example:
             state = await agent.get_state()
@@ -592,16 +634,17 @@ class Agent:
             await agent.edit(state, cause="by ann")
 
         Args:
-            wait_s: how long to wait for the pause.
-            force: write at once, whichever client holds the lease. That client may overwrite the changes.
-            idempotency_key: as for `save`.
+            state: The whole state, with your changes.
+            wait_s: How many seconds to wait for the run to pause.
+            force: Write at once, even if another client holds the lease. That client may overwrite your changes.
+            cause, idempotency_key: These work as for `save`.
 
         Returns:
-            The result of the append; None if the state was unchanged.
+            The result of the append, or None if you have changed nothing.
 
         Raises:
-            Conflict: the agent has not paused in time, or other clients kept writing.
-            Invalid: the state is not JSON, the difference is too large, or this object runs the agent in another task.
+            Conflict: The agent hasn't paused in time, or other clients kept writing.
+            Invalid: The state is not JSON, the difference is too large, or this object runs the agent in another task.
         """
         if self._fence.gate is not None and CURRENT.get() is None:
             self._fence.check_free()  # the run reads with this object too, so the person's changes cannot be told
@@ -630,7 +673,7 @@ class Agent:
         """Open a pipeline of appends, for high throughput: `async with agent.stream() as stream: ...`.
 
         Args:
-            window: maximum number of unanswered appends.
+            window: maximum number of unanswered appends, up to 4,096. Together they can have up to 16 MiB.
             timeout_s: the stream fails when no answer arrives for this long.
         """
         return AppendStream(self._calls, self._ref, self._fence, actor=self._actor, window=window, timeout_s=timeout_s)
@@ -882,38 +925,43 @@ class Agent:
         ttl_s: float = DEFAULT_TTL_S,
         **kwargs: object,
     ) -> ResultT:
-        """Run a function whose steps (`tallystick.step`) happen once, also if the program is killed and started again.
+        """Call a function so that it can continue after a crash, without repeating the steps that had finished.
 
-        The function is called with this agent and the arguments. The run continues the last one of the same function
-        with the same arguments, unless that has ended. The function then runs again from the top, and its steps,
-        questions and child runs return or raise what they did before. A failed run is continued by the next call, which
-        tries the failed step again; `raise tallystick.GiveUp(error)` ends it for good.
+        The function gets this agent and the arguments. If an earlier run of the same function with the same arguments
+        hasn't ended, this call continues it. The function then runs again from the top (a replay), and its steps,
+        questions and child runs return or raise what they did before. So put every side effect, and everything that can
+        differ between two executions, into a function decorated with `tallystick.step`.
+
+        If the function raises an error, the run stays open, and the next call tries the failed step again. To end a run
+        for good, use `raise tallystick.GiveUp(error)`.
 
         Example:
             async def support(agent, tickets):
                 for ticket in tickets:
-                    await send(ticket["id"], await draft(ticket["text"]))
+                    await send(ticket["id"], await draft(ticket["text"]))  # Both functions are steps.
 
             await client.agent("support").run(support, tickets)
 
-        The run holds the agent's lease; it waits without a time limit while another process has it. In a program of
-        `supervise`, or in a block of `lease`, it uses that one.
+        A run holds the agent's lease, and waits without a time limit while another process has it. Under `supervise`,
+        or inside a `lease` block, the run uses the lease that is already held.
 
-        A `tallystick.workflow` is stored as `start` stores it, and this process is its worker until it has ended. That
-        continues the agent's unended run with these arguments, or retries the newest one if it has failed.
+        If the function is a `tallystick.workflow`, its run is stored as by `start`, and this process executes the run
+        until it ends. The call continues an unended run that has the same arguments, or retries the agent's newest run
+        if that has failed.
 
         Args:
-            args, kwargs: JSON, or what Pydantic converts to it.
-            resume: False begins a new run, which has only the results of steps that happen once in the agent's life.
-            ttl_s: duration of the lease.
+            args, kwargs: The arguments for the function. They must be JSON, or values that Pydantic converts to JSON.
+            resume: Pass False to begin a new run, which keeps only the results of steps that have `once_per`. For a
+                workflow, this also interrupts the agent's other runs.
+            ttl_s: The duration of the lease in seconds. The lease is renewed in the background.
 
         Returns:
-            What the function returns. It is stored only by another run that has called this one.
+            What the function returns. The result of a plain function is stored only if another run has called this one.
 
         Raises:
-            StaleOwner: another client has taken over the agent.
-            Invalid: the function has no name, an argument is not JSON, or the function is not of the client's kind: the
-                asyncio client runs coroutine functions, the blocking one plain functions.
+            StaleOwner: Another client has taken over the agent.
+            Invalid: The function has no name, an argument is not JSON, or the function is of the wrong kind for this
+                client. The asyncio client runs coroutine functions, and the blocking client runs plain functions.
         """
         if isinstance(function, Workflow):
             ran = self.client._run_workflow(self._ref, function, args, kwargs, resume=resume, ttl_s=ttl_s)  # noqa: SLF001
@@ -1008,31 +1056,38 @@ class Agent:
         response_schema: Mapping[str, JSONLike] | type | None = None,
         timeout_s: float | None = None,
     ) -> JSON:
-        """Ask a person, and wait for the answer, also across restarts of the program.
+        """Ask a person a question and wait for the answer (human in the loop), also across restarts of the program.
 
-        Any client answers: `Client.answer`, or `tallystick answer ID yes`; the log has that command. In a run, the
-        answer counts for this question in this run. A changed question is another one.
+        The question is stored, so any client can answer it: with `Client.answer`, in the console, or with the command
+        `tallystick answer ID yes`, which this call logs. In a run, an answer belongs to this question in this run. If
+        the text of the question changes, it counts as a new question.
 
         Example:
-            if await agent.ask(f"Send this? {answer}"):
-                await send(ticket["id"], answer)
+            if await agent.ask(f"Refund order {order}?"):
+                await refund(order)
+
+        With `timeout_s=0`, the call only looks for an answer. If there is none, a plain run gets `TimeoutError`, so
+        that other runs of the agent can continue meanwhile. A workflow gets `TimeoutError` only if the call is inside a
+        `try` that has an `except` clause, inside a `with` block, or in a further task, thread or step. Anywhere else,
+        the workflow is suspended until the answer comes. In that case, `Agent.run` raises `TimeoutError` to its caller,
+        and continues the run when it is called again.
 
         Args:
-            question: a text, or other JSON.
-            id: names the question; needed outside a run. A repeated call with the same id waits for the same answer.
-                In a workflow, the question ends with the run. Otherwise it ends with `Client.withdraw` or with its
-                agent, and a later run that uses the id gets its answer.
-            response_schema: JSON Schema of the answer, or a type that Pydantic knows; None: yes or no.
-            timeout_s: how long to wait, counted across restarts. The question stays open, and the run remembers the
-                timeout. With 0, only look for an answer, so that other runs of the agent can continue meanwhile.
+            question: A text or any other JSON value. The question and its answer can each have up to 256 KiB.
+            id: A name of up to 150 characters for the question, which is required outside a run. A repeated call with
+                the same id waits for the same answer. In a workflow, the question ends with its run. Elsewhere, it
+                lasts until you call `Client.withdraw` or delete the agent, so a later run gets the same answer.
+            response_schema: A JSON Schema, or a type that Pydantic knows, for the answer. The default is yes or no.
+            timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. After a
+                timeout, the question stays open, and a replay of the run gets the same timeout.
 
         Returns:
-            The answer: `True` or `False`, or JSON that fits the schema.
+            `True` or `False`, or a JSON value that fits `response_schema`.
 
         Raises:
-            TimeoutError: there is no answer in time.
-            NotFound: the question was withdrawn.
-            AlreadyExists: the agent asks another question with this id.
+            TimeoutError: No answer has come in time.
+            NotFound: The question was withdrawn.
+            AlreadyExists: The agent is already asking a different question with this id.
         """
         return await self._runs.ask(question, id, response_schema, timeout_s)
 
@@ -1073,29 +1128,35 @@ class Agent:
         if_busy: IfBusy = "queue",
         **kwargs: object,
     ) -> RunHandle[ResultT]:
-        """Store a run of a workflow for this agent, and return its handle. A worker executes it (`Client.worker`).
+        """Store a run of a workflow for this agent, so that any worker can execute it.
 
-        An agent executes one run at a time, in the order in which they became due. Inside a workflow, the run is
-        started only once and becomes a child.
+        The call returns as soon as the run is stored, and the run stays queued until a `Client.worker` takes it. An
+        agent executes one run at a time, in the order in which the runs became due. If you call `start` inside a
+        workflow, the new run becomes its child, and a replay doesn't start it again.
 
         Example:
             run = await client.agent("chat/ann").start(turn, "Hello", id=request_id)
             print(await run.result())
 
         Args:
-            workflow: the workflow, or its name.
-            args, kwargs: JSON, or what Pydantic converts to it.
-            id: the same id returns the same run, for as long as that is kept. The default is a new one.
-            at: the run is due at this time, which needs a time zone, or after this `timedelta` or these seconds.
-            timeout: the run is cancelled if it has not ended this long after a worker first took it.
-            if_busy: what happens if the agent has a run that is due or has begun. "queue" waits behind it, "reject"
-                raises `Conflict`, and "interrupt" cancels it.
+            workflow: The workflow, or its name if this program doesn't import it.
+            args, kwargs: The arguments for the workflow. They must be JSON, or values that Pydantic converts to JSON.
+            id: An idempotency key for the run. Starting the same id again returns the same run, for as long as the
+                store keeps that run. By default, each call makes a new id.
+            at: When the run is due: at a `datetime` with a time zone, or after a `timedelta` or a number of seconds.
+            timeout: Cancel the run if it hasn't ended this long after a worker first took it. Pass a `timedelta` or a
+                number of seconds.
+            if_busy: What to do if the agent has a run that is due or has begun. `"queue"` waits behind that run,
+                `"reject"` raises `Conflict`, and `"interrupt"` cancels that run and those queued behind it.
+
+        Returns:
+            A `RunHandle`, with which you can wait for the result, follow the output or cancel the run.
 
         Raises:
-            Invalid: `KEY_REUSED`, the id belongs to a run of another workflow or with other arguments.
-            Conflict: `AGENT_BUSY`, with "reject".
-            QuotaExceeded: the agent has 1,000 runs that have not ended.
-            Undecided: repeat the call with `id=error.metadata["idempotency_key"]`.
+            Invalid: The id belongs to a run of another workflow, or to one with other arguments (`KEY_REUSED`).
+            Conflict: The agent is busy, and `if_busy` is `"reject"` (`AGENT_BUSY`).
+            QuotaExceeded: The agent already has 1,000 runs that haven't ended.
+            Undecided: The run may have been stored. Repeat the call with `id=error.metadata["idempotency_key"]`.
         """
         name, arguments = stored_call(workflow, args, kwargs)
         run_id = await handle.start(
@@ -1108,40 +1169,61 @@ class Agent:
         return RunHandle(self._workflows, self.name, id)
 
     async def send(self, message: object, *, key: str | None = None) -> None:
-        """Add a message to the agent's inbox, where it stays until a run calls `receive`. This needs no lease.
+        """Add a message to the agent's inbox, where it stays until a workflow of the agent calls `receive`.
+
+        Any client can send a message without holding the lease. Sending a message starts no run.
+
+        Example:
+            await client.agent("table/7").send("soup", key="order-1")
 
         Args:
-            message: JSON of at most 512 KiB, or what Pydantic converts to it; not None.
-            key: a second message with the same key is dropped, for 30 days after the first one was taken.
+            message: JSON of at most 512 KiB, or a value that Pydantic converts to JSON. It can't be None.
+            key: An idempotency key. Another message with the same key is dropped, until 30 days after the first one was
+                received.
 
         Raises:
-            QuotaExceeded: the inbox has 1,000 messages.
-            Undecided: repeat the call with `key=error.metadata["idempotency_key"]`.
+            QuotaExceeded: The inbox already has 1,000 messages.
+            Undecided: The message may have been stored. Repeat the call with `key=error.metadata["idempotency_key"]`.
         """
         await handle.send(self._workflows, self._ref, message, key)
 
     async def receive(self, *, timeout_s: float | None = None) -> JSON:
-        """In a workflow of this agent, take the oldest message of its inbox. Each message is taken once.
+        """In a workflow, wait for a message that `send` has put into the agent's inbox, and take it.
+
+        Each message is taken once, and the oldest comes first. A replay of the run gets the same message again. A run
+        that waits for long is suspended, so it holds no worker.
 
         Example:
-            while (message := await agent.receive(timeout_s=0)) is not None:
+            while (message := await agent.receive(timeout_s=3600)) is not None:
                 await agent.append(ops.append("/messages", message))
 
         Args:
-            timeout_s: how long to wait for one, counted across restarts. With 0, only look.
+            timeout_s: How many seconds to wait, counted across restarts. By default, there is no limit. With 0, the
+                call only looks into the inbox.
 
         Returns:
-            The message, or None after the timeout.
+            The message, or None if no message has come in time.
+
+        Raises:
+            Invalid: The call is not made in a workflow of this agent.
         """
         return await self._execution("receive").receive(timeout_s)
 
     async def sleep(self, until: datetime | Duration, /, *, key: str = "") -> None:
-        """In a workflow of this agent, wait for a `timedelta`, for some seconds, or until a time with a time zone.
+        """In a workflow, wait for a duration or until a certain time, with a timer that survives restarts.
 
-        The time is stored, so a restart doesn't change it. A run that sleeps for long holds no worker.
+        The time to wake up is stored, so a restart doesn't move it. A run that sleeps for long is suspended, so it
+        holds no worker.
+
+        Example:
+            await agent.sleep(timedelta(days=3))
 
         Args:
-            key: distinguishes this call from the sleeps of parallel threads or tasks, as in `random_id`.
+            until: A `timedelta`, a number of seconds, or a `datetime` with a time zone.
+            key: Distinguishes this call from equal sleeps in parallel threads or tasks, as for `random_id`.
+
+        Raises:
+            Invalid: The call is not made in a workflow of this agent, or the `datetime` has no time zone.
         """
         await self._execution("sleep").sleep(until, key)
 
@@ -1222,25 +1304,31 @@ class Agent:
     def lease(
         self, *, ttl_s: float = DEFAULT_TTL_S, wait_s: float = DEFAULT_WAIT_S, holder: str | None = None
     ) -> Lease:
-        """Acquire the exclusive right to write this agent's log: `async with agent.lease(ttl_s=10) as lease: ...`.
+        """Become the only writer of this agent for as long as an `async with` block lasts.
 
-        Entering the block acquires the lease, which is renewed in the background and released at the end. Within the
-        block all writes of this object, streams included, carry the lease's epoch; writes of others are refused as
-        `StaleOwner`. The agent need not exist yet. Reads need no lease.
+        Entering the block acquires the lease, which is renewed in the background and released at the end, also if the
+        task is cancelled. Inside the block, all writes of this object carry the lease's epoch as a fencing token, and
+        the writes of everyone else are refused with `StaleOwner`. If the lease runs out, for example because your
+        process was frozen, your own writes raise `StaleOwner` too.
 
-        A task that is cancelled, even while it enters or leaves the block, does not keep the lease.
+        The agent doesn't have to exist yet, and reads need no lease. `Agent.run` and workers take the lease for you.
+
+        Example:
+            async with agent.lease():
+                state = await agent.get_state()
+                await agent.update({"visits": state.get("visits", 0) + 1})
 
         Args:
-            ttl_s: how long the lease lasts without a renewal, 1 to 3600 s; choose more than the longest pause of the
-                program.
-            wait_s: how long to wait while another client holds the lease; 0: not at all.
-            holder: a name that no other holder uses at the same time; made by the client if None.
+            ttl_s: How long the lease lasts without a renewal, from 1 to 3,600 seconds. Choose more than the longest
+                pause of your program. If your process dies, others wait for up to this long.
+            wait_s: How many seconds to wait while another client holds the lease. With 0, the call doesn't wait.
+            holder: A name that no other holder uses at the same time. By default, the client makes one.
 
         Raises, when the block is entered:
-            Conflict: `LEASE_HELD`, another client held it all the time; the metadata have its holder name.
-            QuotaExceeded: too many leases are held in the cluster.
-            Unavailable: no majority answers.
-            Undecided: the lease may have been acquired; then it expires after `ttl_s`.
+            Conflict: Another client held the lease for all of `wait_s` (`LEASE_HELD`). The metadata name its holder.
+            QuotaExceeded: Too many leases are held in the cluster.
+            Unavailable: No majority of the nodes answers.
+            Undecided: The lease may have been acquired. If so, it expires after `ttl_s`.
         """
         check_text(holder=holder or "")
         return Lease(

@@ -47,7 +47,9 @@ if TYPE_CHECKING:
 
 DEFAULT_WINDOW: Final = 256
 MAX_WINDOW: Final = 4096
+"""Largest `window` of `Agent.stream`: the number of appends that may be unanswered."""
 MAX_WINDOW_BYTES: Final = 16 * 1024 * 1024
+"""Size of the unanswered appends of one stream."""
 
 
 class PendingAppend:

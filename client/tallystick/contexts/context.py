@@ -176,7 +176,10 @@ class Context:
 
     @property
     def doc(self) -> Document:
-        """The replica as a `pycrdt.Doc`. The object may be replaced: don't keep a reference across an `await`."""
+        """The replica as a `pycrdt.Doc`. The object may be replaced: don't keep a reference across an `await`.
+
+        The blocking client doesn't have this property.
+        """
         return self._state.replica.doc
 
     @property

@@ -11,7 +11,7 @@ OUTBOX_BYTES: Final = 64 * 1024 * 1024
 """Size of all edits that no majority has acknowledged. Further edits are refused as `OVERLOADED`."""
 
 OUTBOX_UPDATES: Final = 500_000
-"""Number of such edits."""
+"""Number of edits that no majority has acknowledged."""
 
 REFUSED_EDITS: Final = 500_000
 """Number of refused edits that a replica keeps until the program forgets them. The oldest are dropped first."""

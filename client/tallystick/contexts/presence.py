@@ -51,7 +51,10 @@ class Present:
 
 
 class Presence:
-    """Presence data of one context, from `Context.presence`. It connects on first use."""
+    """Presence data of one context, from `Context.presence`. It connects on first use.
+
+    A client's presence ends 30 seconds after its last sign of life.
+    """
 
     def __init__(
         self,

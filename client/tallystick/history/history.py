@@ -112,7 +112,7 @@ class History:
 
         Mutations that were appended together, for example by `append_many` or a large `save`, are undone together.
 
-        The last `UNDO_WINDOW` mutations are searched; if none of them can be undone, up to `UNDO_REACH`.
+        The last 1,000 mutations are searched. If none of them can be undone, the search extends to 64,000.
 
         Args:
             actor: undo the newest change of this actor. Later changes of others stay; where they changed the same

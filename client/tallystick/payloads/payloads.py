@@ -34,6 +34,8 @@ class Payloads:
 
     Every method may raise `Unavailable` (nothing happened). `timeout_s` limits each call to the nodes, retries
     included, but not the whole transfer.
+
+    A transfer from or to a file keeps at most 24 MiB of the payload in memory.
     """
 
     def __init__(self, calls: Calls, *, namespace: str, actor: str, consistency: Consistency) -> None:

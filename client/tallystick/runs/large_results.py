@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 INLINE_BYTES: Final = 256 * 1024
 """Larger results are stored as payloads."""
 RESULT_BYTES: Final = 64 * 1024 * 1024
-"""Maximum size of a result, as JSON text."""
+"""Maximum size of the result of a step, as JSON text."""
 
 _RESULT: Final = "$result"
 _NAMES: Final = "names"

@@ -107,11 +107,15 @@ def step(
     backoff: Backoff = FIRST_PAUSE_S,
     timeout_s: float | None = None,
 ) -> Any:
-    """Make a function a step: in a run (`Agent.run`), each call happens once, and keeps its result until the run ends.
+    """Make a function a step, whose result is stored so that a run doesn't repeat the call after a crash.
 
-    Outside a run it is the plain function. A run that continues returns the results of equal calls, wherever they are
-    in the code by then. A failed call is tried again after a growing pause. If its last attempt fails too, the run
-    remembers the error, so that code which has caught it takes the same way after a restart.
+    When a run continues (see `Agent.run`), a call with the same function and arguments returns its stored result,
+    wherever the call is in the code by then. A call that was interrupted runs again. Outside a run, a step is just the
+    plain function.
+
+    A call that fails is tried again after a growing pause. If the last attempt fails too, the run remembers the error,
+    so that code which has caught it takes the same path after a restart. The run keeps up to 200 attributes of the
+    error, of 64 KiB each, and the errors nested in it to a depth of 3.
 
     Example:
         @tallystick.step
@@ -122,31 +126,32 @@ def step(
         def send(ticket, answer, *, effect_key):
             return send_answer(ticket, answer, key=effect_key)
 
+    Arguments and results must be JSON, or values that Pydantic converts to JSON. A result can have up to 64 MiB, and is
+    returned with the type of the function's annotation.
+
+    Tallystick fills in two parameters if the function has them. `effect_key` gets an idempotency key that is the same
+    for all attempts: pass it to the service that you call, so that the service recognizes a repeated request. `state`
+    gets the agent's state, as a dict or as the model of its annotation, and the changes that the step makes to it are
+    stored atomically with the result.
+
     Args:
-        name: a lasting name, under which a renamed function finds its results.
-        once_per: the parameters whose values name a call that happens once in the agent's life, in all of its runs.
-            `send.done(7)` returns whether it has happened. Needs `name`. Without `effect_key`, the function is called
-            once, and a person is asked whether an interrupted or failed call has happened.
-        attempts: how often a failing call is tried. The default is 5, or 1 for a step that has `once_per` and neither
-            `effect_key` nor `retry_on`. `raise tallystick.GiveUp(error)` ends the attempts early.
-        retry_on: the classes of the errors that are tried again, or a function that gets the error and returns True,
-            False, or the seconds to wait (at most an hour). By default, all are but `TypeError`, `NameError` and
-            `AttributeError`. Errors of Tallystick never are.
-        backoff: the first pause in seconds, which doubles up to a minute; or a function that returns the pause after
-            the attempt with a given number.
-        timeout_s: the time limit of each attempt, for an `async def` only. The attempt then fails with `TimeoutError`,
-            and its effect may have happened.
-
-    If the function has a parameter `effect_key`, it gets a key that is the same for all attempts. Pass it to the
-    service that it calls, which then recognizes a repeated call.
-
-    If the function has a parameter `state`, it gets the agent's state: a dict, or the model of the annotation. What it
-    changes there is stored in the entry that completes the step.
-
-    Arguments and results are JSON, or what Pydantic converts to it; a result has the type of the annotation.
+        name: A permanent name for the step, so that it still finds its results after you rename the function.
+        once_per: The parameters that identify an effect which must happen only once in the agent's life, across all of
+            its runs. This option needs `name`. In the example, `send.done(7)` returns whether ticket 7 has been
+            answered. If the function has no `effect_key`, it is called only once, and after an interrupted or failed
+            call a person is asked whether the effect has happened.
+        attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
+            `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`.
+        retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
+            or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`
+            and `AttributeError`. Tallystick's own errors are never retried.
+        backoff: The first pause in seconds, which doubles with each attempt up to a minute. You can also pass a
+            function that gets the number of the failed attempt and returns the pause.
+        timeout_s: The time limit of each attempt in seconds, for an `async def` only. An attempt that takes longer
+            fails with `TimeoutError`, although its effect may have happened.
 
     Raises:
-        Invalid: the options do not fit the function, or another function has the name.
+        Invalid: The options don't fit the function, or another function already has this name.
     """
 
     def decorate(target: Callable[..., Any]) -> Any:

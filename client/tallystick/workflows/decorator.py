@@ -108,22 +108,24 @@ def workflow(
 ) -> Any:
     """Make a function a workflow, whose runs are stored so that any worker can execute and continue them.
 
-    The function gets an agent and the arguments of `Agent.start`. After a crash or a long wait it runs again from the
-    top. Its steps, and its own reads and writes of the agent, then return what they returned before.
+    `Agent.start` stores a run, and a `Client.worker` calls the function with the agent and the stored arguments. After
+    a crash or a long wait, the function runs again from the top (a replay). Its steps, its waits and its reads of its
+    own agent then return what they returned before, and its writes to the agent are not repeated. Put everything else
+    that has an effect or can change, such as a call of a model, into a `tallystick.step`.
 
     Example:
         @tallystick.workflow
         async def remind(agent, text):
             await agent.sleep(timedelta(days=3))
-            await send_mail(text)
+            await send_mail(text)  # This function is a step.
 
     Args:
-        name: the name under which workers find it. The default is the name of the function.
-        max_recoveries: a run fails once it has lost more workers than this without completing a step in between.
+        name: The name under which runs are stored and workers find the function. The default is the function's name.
+        max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
 
     Raises:
-        Invalid: it is a method, a generator, or a nested function that has captured values; or it has a parameter
-            `id`, `at`, `timeout` or `if_busy`.
+        Invalid: The function is a method, a generator or a nested function that has captured values, or it has a
+            parameter named `id`, `at`, `timeout` or `if_busy`, which are the options of `Agent.start`.
     """
     if function is None:
         return functools.partial(Workflow, name=name, max_recoveries=max_recoveries)

@@ -25,18 +25,21 @@ class Emitted:
 
 
 def emit(value: object) -> Emitted:
-    """Add a value to the output of the current run, for `RunHandle.output`. Outside a workflow it does nothing.
+    """Add a value to the output of the current workflow run, for example to stream the tokens of a model.
 
-    The value is stored within 50 ms, and always before the result of its step. If the step is attempted again, readers
-    get a "reset" event first.
+    Any client can follow the values with `RunHandle.output`. A value is stored within 50 ms, and always before the
+    result of the step that emitted it. If that step is attempted again, readers first get a `"reset"` event, so that
+    they can drop the output of the earlier attempt.
+
+    Outside a workflow, the call does nothing. Async code may await it, which lets other tasks run.
 
     Example:
         async for token in model.stream(messages):
             await tallystick.emit(token)
 
     Raises:
-        Invalid: the value is not JSON, or has more than 256 KiB.
-        QuotaExceeded: the output of the run has reached 32 MiB.
+        Invalid: The value is not JSON, or is larger than 256 KiB.
+        QuotaExceeded: The output of the run has reached 32 MiB.
     """
     _add(workflow_pb2.OUTPUT_KIND_VALUE, value)
     return Emitted()

@@ -66,12 +66,14 @@ class RunInfo:
         schedule: the name of the schedule that started it, or "".
         due: when a queued run is due, or when a waiting one wakes at the latest; otherwise None.
         behind: the id of the run that a queued run waits behind, or "".
-        questions, awaited: the ids of the questions, and the runs, that a waiting run waits for.
+        wants_message: whether a waiting run waits for a message.
+        questions: the ids of the questions that a waiting run waits for.
+        awaited: the runs that a waiting run waits for.
         worker: the worker that executes it, or did so last.
         recoveries: how often it has lost a worker.
         usage: the sums of `tallystick.usage`, with those of its children.
         steps_prefix: the prefix of its steps, for `Steps.list`.
-        arguments: `{"args": [...], "kwargs": {...}}`. Listings leave out this and the next two.
+        arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
     """

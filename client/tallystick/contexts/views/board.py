@@ -115,7 +115,7 @@ class BoardView(View[MapRoot], Mapping[str, dict[str, Value]]):
 
         Raises:
             Conflict: `TASK_CLAIMED`: another client has claimed or finished it. The metadata has its `actor`, its
-                `epoch`, and the end of the claim by its clock (`until_unix_ms`); others can claim the task `MARGIN_S`
+                `epoch`, and the end of the claim by its clock (`until_unix_ms`); others can claim the task 5
                 seconds later.
             Unavailable: no majority answers; nothing is claimed.
             Undecided: the task may be claimed. Claim it again through this board, or let the claim expire.

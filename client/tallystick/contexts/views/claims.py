@@ -109,7 +109,7 @@ class ClaimInfo:
         return self.until_unix_ms == NEVER
 
     def has_ended(self, now_unix_ms: int) -> bool:
-        """Return whether others may claim the task at this time, `MARGIN_S` after the end of the claim."""
+        """Return whether others may claim the task at this time, which is so from 5 s after the end of the claim."""
         return now_unix_ms > self.until_unix_ms + MARGIN_S * 1000
 
 
