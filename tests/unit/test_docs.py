@@ -9,7 +9,8 @@ from typing import Final
 import pytest
 
 import tallystick
-from scripts import generate_docs
+from scripts import generate_docs, generate_limits
+from scripts.markdown_text import Anchors
 from tallystick.errors import REASONS, Reason
 from tallystick_node.config.settings import SETTINGS
 from tallystick_node.core import limits
@@ -29,7 +30,7 @@ def _anchors(page: Path) -> set[str]:
     """As GitHub makes them of headings."""
     text = _FENCED.sub("", page.read_text(encoding="utf-8"))
     heads = re.findall(r"^#+ +(.+)$", text, re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", head.lower()).replace(" ", "-") for head in heads}
+    return set(map(Anchors().add, heads))
 
 
 def _broken(page: Path) -> list[str]:
@@ -83,7 +84,8 @@ def test_a_stale_page_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     generate_docs.write()
     assert generate_docs.stale() == []
     (tmp_path / "reference" / "limits.md").write_text("more or less")
-    assert generate_docs.stale() == ["reference/limits.md"]
+    (tmp_path / "reference" / "api" / "gone.md").write_text("no longer generated")
+    assert generate_docs.stale() == ["reference/api/gone.md", "reference/limits.md"]
 
 
 @pytest.mark.slow
@@ -92,30 +94,23 @@ def test_generated_pages_hold_every_row() -> None:
     assert set(REASONS) == set(Reason)
     assert all(f"| `{reason}` |" in pages["reference/errors.md"] for reason in Reason)
     assert all(f"| `{setting.name}` |" in pages["reference/configuration.md"] for setting in SETTINGS)
-    names = [name for name in vars(limits) if name.isupper()]
-    assert len(names) > 15
-    assert all(f"| `{name}` |" in pages["reference/limits.md"] for name in names)
     of_workflows = pages["reference/limits.md"].split("## Workflows in the client")[1].split("\n#")[0]
     assert all(f"| `{name}` |" in of_workflows for name in ("RUN_CALLS", "EVENT_BYTES", "MAX_RECOVERIES", "WAITING_S"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "owner", [tallystick.Client, tallystick.Agent, tallystick.Members, tallystick.RunHandle, tallystick.Worker]
-)
-def test_the_page_of_the_client_names_every_method(owner: type) -> None:
-    page = (ROOT / "docs" / "reference" / "api.md").read_text(encoding="utf-8")
-    missing = [
-        name for name in vars(owner) if not name.startswith("_") and f"{name}(" not in page and f"`{name}`" not in page
-    ]
-    assert set(missing) <= {"name", "namespace", "endpoints"}
-
-
-@pytest.mark.parametrize("value", [tallystick.RunInfo, tallystick.OutputEvent, tallystick.ScheduleInfo])
-def test_the_page_of_the_client_names_every_field_of_workflows(value: type) -> None:
-    page = (ROOT / "docs" / "reference" / "api.md").read_text(encoding="utf-8")
-    (row,) = (line for line in page.splitlines() if line.startswith(f"| `{value.__name__}` |"))
-    assert [name for name in value.__annotations__ if f"`{name}`" not in row] == []
+def test_each_limit_is_on_one_of_the_two_pages() -> None:
+    pages = generate_limits.render()
+    public, internal = pages["reference/limits.md"], pages["reference/internal-limits.md"]
+    of_the_log = internal.split("## The replicated log")[1].split("\n#")[0]
+    reachable = " ".join(modules.get(limits.__name__, "") for modules in generate_limits.PUBLIC.values()).split()
+    names = [name for name in vars(limits) if name.isupper()]
+    assert len(names) > 15
+    for name in names:
+        assert (f"| `{name}` |" in of_the_log) == (name not in reachable)
+        assert name not in reachable or f"| `{name}` |" in public
+    assert "| `STATE_BYTES` | 16 MiB |" in public
+    assert "PATHS_IN_MEMORY" not in public
 
 
 @pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md"])

@@ -9,6 +9,8 @@ Rules of the pages:
   placeholder of the git URL, with an extra that exists or with none. Anything else is refused here, so that nothing is
   left untried. `$ tallystick work` runs beside the rest of its page, and has to end with 0 after SIGTERM.
 - A `js` block joins with the stock Yjs client: its address has to be one; `test_yjs` runs such clients.
+- A `py` or `pycon` block is a signature or a docstring's example. Only the generated reference of the client may have
+  them, and `tests/unit/test_api_reference.py` checks them.
 - A `toml` block is a node's configuration; the `TALLYSTICK_` variables of an `sh` block have to exist.
 """
 
@@ -47,6 +49,8 @@ PRODUCTION_PAGE: Final = "docs/operations/production.md"
 """It starts nodes of its own: `test_production_page.py` follows it."""
 HTTP_PAGE: Final = "docs/guides/other-languages.md"
 """It needs curl, a browser and Node.js: `tests/http_clients/` follows it."""
+API_PAGES: Final = ("docs/reference/api.md", "docs/reference/api/")
+"""They are generated from docstrings, whose examples are fragments."""
 PROGRAM_S: Final = 30.0
 PYTEST_S: Final = 120.0  # it starts clusters of its own
 EXAMPLE_TESTS_S: Final = 170.0  # all tests of an example, beside the project's other tests
@@ -170,6 +174,8 @@ class Reader:
                 urls = re.findall(r'WebsocketProvider\("wss?://[^/"]+(/[^"]+)", "([^"]+)"', block.text)
                 assert urls
                 assert all(room_of(f"{path}/{name}") for path, name in urls)
+            case "py" | "pycon" if page.startswith(API_PAGES):
+                pass
             case "json":
                 json.loads(block.text)
             case other:
