@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
@@ -102,8 +102,17 @@ format: setup
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-proto: setup   ## regenerate the code made from proto/ and the blocking client
+proto: setup   ## regenerate the code made from proto/, the blocking client and the reference pages
 	$(BIN)/python scripts/generate.py
+
+DOCS_VENV ?= build/docs-venv
+$(DOCS_VENV)/.installed: scripts/site/requirements.txt | setup
+	$(BIN)/python -m uv --quiet venv --clear --python $(BIN)/python $(DOCS_VENV)
+	$(BIN)/python -m uv --quiet pip install --python $(DOCS_VENV)/bin/python -r $<
+	touch $@
+
+docs: $(DOCS_VENV)/.installed   ## the manual as a site in build/site, with an environment of its own; a broken link fails
+	$(DOCS_VENV)/bin/python -m scripts.build_site
 
 released: setup   ## programs, data and nodes of each release work with this version; needs the whole history
 	tests/released/run $(BIN)/python
