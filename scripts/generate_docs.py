@@ -152,7 +152,7 @@ def _configuration_page() -> str:
     lines = [
         NOTE.format(source="node/tallystick_node/config/settings.py"),
         _CONFIGURATION_HEAD,
-        *table(("key", "flag", "variable", "default", "meaning"), map(_setting_row, SETTINGS)),
+        *table(("key", "flag and variable", "default", "meaning"), map(_setting_row, SETTINGS)),
     ]
     return "\n".join(lines) + "\n"
 
@@ -167,7 +167,7 @@ def _events_page() -> str:
 
 
 def _setting_row(setting: AnySetting) -> tuple[str, ...]:
-    return f"`{setting.name}`", f"`{setting.flag}`", f"`{setting.variable}`", _default(setting), setting.help
+    return f"`{setting.name}`", f"`{setting.flag}`<br>`{setting.variable}`", _default(setting), setting.help
 
 
 def _default(setting: AnySetting) -> str:
