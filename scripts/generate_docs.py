@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -78,6 +79,7 @@ _DERIVED: Final = {
 """Defaults that `load` derives: a row of the table cannot show them."""
 
 
+@cache
 def render() -> Mapping[str, str]:
     """The pages, by path below docs/."""
     return {
