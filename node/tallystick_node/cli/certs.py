@@ -1,4 +1,4 @@
-"""`tallystick certs`: creates certificates for development.
+"""`tallystick certs`: creates a CA and certificates.
 
 - Existing files are never overwritten. An existing CA is used again.
 - Private keys are created with mode 0600.
@@ -78,10 +78,10 @@ class Subject:
     help="Validity of the certificates, in days.",
 )
 def certs(folder: Path, nodes: tuple[str, ...], hosts: tuple[str, ...], clients: tuple[str, ...], days: int) -> None:
-    """Create a CA and certificates in FOLDER, for development.
+    """Create a CA and certificates in FOLDER.
 
-    Run it again to add certificates: the CA and existing files are kept. In production, use certificates of your own
-    CA.
+    Run it again to add certificates: the CA and existing files are kept. If your organization has a CA, use its
+    certificates instead.
     """
     reached = tuple(general_name(host) for host in hosts or ("127.0.0.1", "::1", "localhost"))
     subjects = {f"node-{name}": node_subject(name, reached) for name in nodes or ("a", "b", "c")}

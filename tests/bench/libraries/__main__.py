@@ -1,4 +1,4 @@
-"""Kills each program after some answers, starts it again, and prints the table of docs/guides/runs.md."""
+"""Kills each program after some answers, starts it again, and prints the table of docs/comparison.md."""
 
 from __future__ import annotations
 
