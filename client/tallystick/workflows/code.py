@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
+from tallystick.runs.frames import calling_frame
 from tallystick.runs.run import Run
 from tallystick.workflows.handlers import may_catch
 from tallystick.workflows.tasks import Tasks, retrieve
@@ -58,7 +59,7 @@ class Code:
         thread = caller_thread.get()
         if thread is None or thread.ident is None or thread.ident != self._run.threads.get(self):
             return True
-        return may_catch(sys._current_frames()[thread.ident], self._call.__code__)  # noqa: SLF001 - both are documented
+        return may_catch(calling_frame(), self._call.__code__)
 
     async def _awaited(self, function: Callable[[], Coroutine[Any, Any, object]]) -> object:
         try:

@@ -10,6 +10,7 @@ import asyncio
 import functools
 import inspect
 import logging
+import re
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -57,6 +58,8 @@ WAITING_S: Final = 2.0
 _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
 _QUESTION_ID_CHARS: Final = 8
+_NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
+"""Files that a traceback leaves out. The error of a blocking call passes through a future."""
 
 logger = logging.getLogger(__name__)
 
@@ -367,7 +370,7 @@ class Execution(Run):
             error = error.error
         if not isinstance(error, Exception):
             error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
-        own = [frame for frame in frames if "/tallystick/" not in frame.filename.replace("\\", "/")]
+        own = [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
         place = f"{own[-1].filename}:{own[-1].lineno}" if own else "its start"
         text = "run %s of agent %s has failed with %s at %s; `tallystick run show` has the message"
         logger.warning(text, self.id, self.agent[1], type(error).__name__, place)

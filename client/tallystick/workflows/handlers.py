@@ -9,17 +9,17 @@ from typing import Any, Final, cast
 
 _CATCHING: Final = frozenset({"CHECK_EXC_MATCH", "CHECK_EG_MATCH", "WITH_EXCEPT_START"})
 """Instructions of an `except` clause, and of the end of a `with` block."""
-_PASSING: Final = ("tallystick.", "concurrent.futures.", "threading")
 
 
-def may_catch(innermost: FrameType, outermost: CodeType) -> bool:
+def may_catch(innermost: FrameType | None, outermost: CodeType) -> bool:
     """Return whether a frame below `outermost` is within a `try` that has `except`, or within a `with` block.
 
-    The frames of this package don't count, since they pass errors on. Nor do those in which a thread waits for it.
+    The frames of this package don't count, since they pass errors on.
     """
-    frame: FrameType | None = innermost
+    frame = innermost
     while frame is not None and frame.f_code is not outermost:
-        if not str(frame.f_globals.get("__name__")).startswith(_PASSING) and _has_handler(frame.f_code, frame.f_lasti):
+        is_ours = str(frame.f_globals.get("__name__")).startswith("tallystick.")
+        if not is_ours and _has_handler(frame.f_code, frame.f_lasti):
             return True
         frame = frame.f_back
     return frame is None

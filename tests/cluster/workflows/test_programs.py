@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 from pydantic import BaseModel
@@ -188,12 +189,32 @@ def deploying(agent):
         note("sandbox removed")
 
 
-def test_a_plain_function_that_only_looks_for_an_answer_does_not_clean_up_meanwhile(client):
+def test_a_plain_function_that_only_looks_for_an_answer_does_not_clean_up_meanwhile(client, monkeypatch):
+    wake = asyncio.BaseEventLoop.call_soon_threadsafe
+
+    def wake_slowly(*args, **kwargs):
+        with suppress(OSError):  # The thread is still in a handler of asyncio when the loop looks at its stack.
+            handle = wake(*args, **kwargs)
+            time.sleep(0.1 if threading.current_thread().name == "tallystick-run" else 0)
+            return handle
+
+    monkeypatch.setattr(asyncio.BaseEventLoop, "call_soon_threadsafe", wake_slowly)
     with pytest.raises(TimeoutError, match="has no answer yet"):
         client.agent("deploying").run(deploying)
     client.answer(next(client.questions(agent="deploying")).id, value=True)
     client.agent("deploying").run(deploying)
     assert happened == ["sandbox started", "deployed", "sandbox removed"]
+
+
+@tallystick.workflow
+def misreading(agent):
+    agent.read(seq=1000)
+
+
+def test_the_log_names_the_line_of_a_plain_function_whose_call_has_failed(client, caplog):
+    with pytest.raises(tallystick.TallystickError):
+        client.agent("misreading").run(misreading)
+    assert f"at {__file__}:{misreading.__wrapped__.__code__.co_firstlineno + 2};" in caplog.text
 
 
 @tallystick.step(attempts=1)
