@@ -17,8 +17,10 @@ from tests.wait import until
 
 
 def program(page):
-    """All Python of a page, as one program."""
-    return "\n".join(block.text for block in blocks(page) if block.language == "python")
+    """All Python of a page but its tests, as one program."""
+    return "\n".join(
+        block.text for block in blocks(page) if block.language == "python" and "def test_" not in block.text
+    )
 
 
 def commands(page):
