@@ -252,8 +252,9 @@ class Suspension:
         self._awake_looks += 1
         if has_time_limit:
             warn_once(
-                f"workflow {self._stored.workflow} waits under a time limit of asyncio, so it keeps its worker, and "
-                "a later execution doesn't remember the timeout. Use timeout_s, or a race with agent.sleep"
+                f"workflow {self._stored.workflow} waits under a time limit of asyncio or of a future, so it keeps "
+                "its worker, and a later execution doesn't remember the timeout. Use timeout_s, or a race with "
+                "agent.sleep"
             )
         elif self._awake_looks == _AWAKE_LOOKS:
             warn_once(

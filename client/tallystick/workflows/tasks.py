@@ -56,9 +56,7 @@ class Tasks:
 
     def is_at_work(self) -> bool:
         """Return whether a task or thread is between two calls, and may continue by itself."""
-        frames = sys._current_frames() if self._run.threads else {}  # noqa: SLF001 - documented, despite its name
-        innermost = (frames.get(ident) for ident in list(self._run.threads.values()))
-        if any(map(_is_thread_at_work, innermost)):
+        if any(map(_is_thread_at_work, self._innermost_frames())):
             return True
         survey = _Survey(self)
         return any(map(survey.is_at_work, survey.between_calls))
@@ -74,8 +72,13 @@ class Tasks:
         return any(each.cr_code in _TIMERS for task in self.own() for each in self.coroutines(task))
 
     def has_time_limit(self) -> bool:
-        """Return whether a task waits under a time limit of asyncio, which would not outlast a suspension."""
-        return any(_has_time_limit(each) for task in self.own() for each in self.coroutines(task))
+        """Return whether a task or a thread waits under a time limit that would not outlast a suspension."""
+        of_tasks = (_has_time_limit(each) for task in self.own() for each in self.coroutines(task))
+        return any(map(_waits_with_timeout, self._innermost_frames())) or any(of_tasks)
+
+    def _innermost_frames(self) -> list[types.FrameType | None]:
+        frames = sys._current_frames() if self._run.threads else {}  # noqa: SLF001 - documented, despite its name
+        return [frames.get(ident) for ident in list(self._run.threads.values())]
 
     def wake_ups(self) -> list[_Future]:
         """Return the futures that the tasks between calls wait for."""
@@ -247,6 +250,13 @@ def _is_thread_at_work(frame: types.FrameType | None) -> bool:
     while frame is not None and _module(frame) == "threading":
         frame = frame.f_back
     return not _module(frame).startswith("concurrent.futures.")
+
+
+def _waits_with_timeout(frame: types.FrameType | None) -> bool:
+    """Return whether the innermost frame of a thread waits for the futures of a pool, for a limited time."""
+    if frame is None or _module(frame) != "threading" or _is_thread_at_work(frame):
+        return False
+    return frame.f_locals.get("timeout") is not None
 
 
 def _number(task: _Task) -> tuple[int, str]:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent import futures
 from contextlib import suppress
 
 import pytest
@@ -204,6 +205,25 @@ def test_a_plain_function_that_only_looks_for_an_answer_does_not_clean_up_meanwh
     client.answer(next(client.questions(agent="deploying")).id, value=True)
     client.agent("deploying").run(deploying)
     assert happened == ["sandbox started", "deployed", "sandbox removed"]
+
+
+@tallystick.workflow
+def impatient(agent, way):
+    with agent.executor() as pool:
+        message = pool.submit(agent.receive)
+        if way == "wait":
+            futures.wait([message], timeout=0.5)
+        else:
+            with suppress(TimeoutError):
+                message.result(timeout=0.5)
+        agent.send("default")
+        return message.result()
+
+
+@pytest.mark.parametrize("way", ["wait", "result"])
+def test_a_plain_function_keeps_its_worker_for_the_timeout_of_a_future(client, way):
+    with client.worker(impatient):
+        assert client.agent(f"impatient/{way}").start(impatient, way).result(timeout_s=WITHIN_S) == "default"
 
 
 @tallystick.workflow
