@@ -202,7 +202,7 @@ class Connected:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._connection.close()
+        self.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -210,7 +210,7 @@ class Connected:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._connection.aclose()
+        await self.aclose()
 
     def setup(self) -> Done:
         """Do nothing, since there are no tables to create. The result may be awaited, or ignored."""

@@ -20,7 +20,7 @@ from tallystick import Conflict, Unavailable
 from tallystick.integrations.langgraph import TallystickSaver, backlog, batches, in_flight, once
 from tests.integrations.langgraph.graphs import Log, chain, delta_state, put, say, thread, values_of
 from tests.integrations.langgraph.test_refused_runs import elsewhere
-from tests.wait import until_sync
+from tests.wait import until, until_sync
 
 pytestmark = pytest.mark.usefixtures("no_timer")
 KINDS = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "async"])
@@ -240,3 +240,34 @@ def test_what_a_program_has_seen_outlasts_it(endpoints, namespace, saver, end, c
     command = [sys.executable, "-c", PROGRAM, endpoints, namespace, end]
     assert subprocess.run(command, cwd=Path(__file__).parents[3], timeout=120, check=False).returncode == code
     assert chain(saver, a=say("a"), b=say("b")).get_state(thread()).values == {"log": ["a", "b"]}
+
+
+async def leave_stream(saver):
+    """Leave a stream while its first steps wait in the backlog. Return the stream, so that nothing closes it."""
+    stream = chain(saver, Log, a=say("a"), b=say("b"), c=say("c")).astream({"log": ["in"]}, thread())
+    async for update in stream:
+        if "b" in update:
+            break
+    await until(lambda: saver._in_flight.has_writes, "LangGraph has handed a checkpoint to the saver")
+    return stream
+
+
+def test_the_end_of_the_event_loop_stores_the_steps_of_a_stream_that_was_left(new_saver):
+    asyncio.run(leave_stream(new_saver()))
+    assert new_saver().get_tuple(thread()) is not None
+
+
+async def test_closing_the_saver_stores_the_steps_of_a_stream_that_was_left(new_saver):
+    async with new_saver() as saver:
+        stream = await leave_stream(saver)
+    assert await new_saver().aget_tuple(thread()) is not None
+    await stream.aclose()
+
+
+def test_closing_the_saver_stores_the_steps_of_a_blocking_stream_that_was_left(new_saver):
+    with new_saver() as saver:
+        stream = chain(saver, Log, a=say("a"), b=say("b"), c=say("c")).stream({"log": ["in"]}, thread())
+        assert "b" in [next(stream), next(stream)][1]
+        until_sync(lambda: saver._in_flight.has_writes)
+    assert new_saver().get_tuple(thread()) is not None
+    stream.close()

@@ -155,9 +155,6 @@ class TallystickSessionStore(Connected, SessionStore):
             return await self._connection.call(work)
         return await anyio.to_thread.run_sync(self._connection.run, work)
 
-    async def __aexit__(self, *exception: object) -> None:
-        await self.aclose()
-
     async def aclose(self) -> None:
         """Close the connections. A client that was passed in stays open."""
         if _is_asyncio_task():

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -38,6 +39,8 @@ BATCH_BYTES: Final = 256 * 1024
 
 _FRAMES: Final = 6
 """How far up the stack the loop is looked for. Tracing libraries wrap the methods of a saver."""
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -184,16 +187,24 @@ class Backlog(Generic[T]):
                 self._fail(error)
 
     async def _astore(self, batch: _Batch[T], previous: _Batch[T] | None) -> None:
-        if not batch.delay.cancelled():
-            await asyncio.wait([asyncio.wrap_future(batch.delay)], timeout=DELAY_S)
-        if previous is not None and not previous.ended.done():
-            await asyncio.wrap_future(previous.ended)
+        # Only the end of the event loop cancels this task, and waits for it. The calls have returned, so they are sent.
+        with suppress(asyncio.CancelledError):
+            if not batch.delay.cancelled():
+                await asyncio.wait([asyncio.wrap_future(batch.delay)], timeout=DELAY_S)
+        while previous is not None and not previous.ended.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wrap_future(previous.ended)
         if calls := self._take(batch):
             await self._connection.call(lambda client: self._send(client, calls))
 
     def _after_task(self, ending: ExitStack, task: asyncio.Task[None]) -> None:
         with ending:
             if task.cancelled():
+                logger.warning(
+                    "the event loop ended while agent %s was being written, so its last steps may not be stored. "
+                    "If you leave a stream early, close it with contextlib.aclosing",
+                    self._agent,
+                )
                 self._fail(Undecided("the task that stores the checkpoints of a run was cancelled"))
             elif (error := task.exception()) is not None:
                 self._fail(error)

@@ -81,6 +81,18 @@ class InFlight:
                         with suppress(RuntimeError):  # its loop was closed while it waited
                             load.loop.call_soon_threadsafe(load.wake.set)
 
+    async def wait_for_all(self, *, blocked_thread: int | None) -> None:
+        """Wait for the writes to all agents, as a load of each would."""
+        with self._lock:
+            agents = sorted({write.agent for write in self._writes})
+        for agent in agents:
+            await self.after_writes(agent, lambda: asyncio.sleep(0), blocked_thread=blocked_thread, until_quiet=True)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether a write is running."""
+        return bool(self._writes)
+
     async def after_writes(
         self, agent: str, read: Callable[[], Awaitable[T]], *, blocked_thread: int | None, until_quiet: bool
     ) -> T:

@@ -26,8 +26,8 @@ from langgraph.pregel import Pregel
 from langgraph.types import Command
 
 from tallystick._client import Client
-from tallystick.errors import Conflict, Invalid, TallystickError
-from tallystick.integrations._connection import Connected, Connection, Store, Work
+from tallystick.errors import Conflict, Invalid, TallystickError, Unavailable
+from tallystick.integrations._connection import Connected, Connection, Done, Store, Work
 from tallystick.integrations.langgraph import (
     allowed,
     checkpoints,
@@ -370,6 +370,19 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         if isinstance(current, int | float):
             return current + 1
         return f"{int((current or '0').partition('.')[0]) + 1:032}.{random.getrandbits(32):08x}"
+
+    def close(self) -> Done:
+        """Store the steps of streams that were left early, and close the connections. The result may be awaited."""
+        if self._in_flight.has_writes:
+            thread = threading.get_ident()
+            with suppress(Invalid, Unavailable):  # The client is that of the caller's loop, or it is closed already.
+                self._connection.run(lambda _: self._in_flight.wait_for_all(blocked_thread=thread))
+        return super().close()
+
+    async def aclose(self) -> None:
+        """Do the same as `close`. A client that was passed in stays open."""
+        await self._in_flight.wait_for_all(blocked_thread=None)
+        await super().aclose()
 
     def _place(self, config: RunnableConfig) -> Place:
         configurable = config["configurable"]

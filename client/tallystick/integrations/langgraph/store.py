@@ -190,12 +190,6 @@ class TallystickStore(Connected, BaseStore):
         await store_writes.write(client, self._prefix, puts)
         return results
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
-
     def close(self) -> Done:
         """Stop the sweeper, and close the connections. A client that was passed in stays open."""
         self._sweeper.stop(0)  # without waiting: a sweep may need the caller's event loop
