@@ -24,6 +24,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.errors import GraphBubbleUp
 
 from tallystick._client import Client
+from tallystick._rpc.cancellation import cancellations
 from tallystick.errors import Undecided
 from tallystick.integrations._connection import Connection
 from tallystick.integrations.langgraph.in_flight import InFlight
@@ -194,7 +195,11 @@ class Backlog(Generic[T]):
         while previous is not None and not previous.ended.done():
             with suppress(asyncio.CancelledError):
                 await asyncio.wrap_future(previous.ended)
-        if calls := self._take(batch):
+        if not (calls := self._take(batch)):
+            return
+        if cancellations():  # The tasks of this loop's client have been cancelled too.
+            await asyncio.to_thread(self._connection.run, lambda client: self._send(client, calls))
+        else:
             await self._connection.call(lambda client: self._send(client, calls))
 
     def _after_task(self, ending: ExitStack, task: asyncio.Task[None]) -> None:
