@@ -23,7 +23,8 @@ _save_schedule = _Rows.save_schedule
 
 
 def _run_cancelled(seed: int) -> str | None:
-    failure = run_seed(seed, ["workflow_cancelled"], (Statement(1, "plain"), Statement(2, "keyed")), has_node=True)
+    program = tuple(Statement(number, "keyed") for number in range(1, 9))
+    failure = run_seed(seed, ["workflow_cancelled"], program, has_node=True)
     return None if failure is None else failure.problem
 
 
@@ -79,7 +80,7 @@ async def _at_once(*_):
 
 GUARDS = (
     Guard(
-        "workflow-cancel", replaced(Cancellation, "holds", lambda *_: False), _run_cancelled, ("cancel",), seeds=(19,)
+        "workflow-cancel", replaced(Cancellation, "holds", lambda *_: False), _run_cancelled, ("cancel",), seeds=(45,)
     ),
     Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
     Guard(

@@ -214,10 +214,10 @@ class _Histories:
                 process, error = await self._start(
                     lambda calls: caught(execute(self._program, calls, Place())), dies_at, WorkerProcess
                 )
-                check_so_far(self._world)
                 cleanups = {effect.argument for effect in self._world.effects.get(CLEANUP, ())}
                 if len(cleanups) > 1:
                     raise Broken(f"cancel: executions got it after different calls: {sorted(cleanups)}")
+                check_so_far(self._world)
                 if process.is_dead:
                     continue
                 if error is None and cleanups:
