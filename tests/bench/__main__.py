@@ -36,7 +36,7 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument("--agents", type=int, choices=AGENTS, help="how many agents are stored at most")
     parser.add_argument("--json", action="store_true", help="JSON instead of a table")
-    parser.add_argument("--write", action="store_true", help=f"also write the table to {page.PAGE.name}")
+    parser.add_argument("--write", action="store_true", help="also write the table to measurements.md")
     parser.add_argument("--folder", type=Path, default=Path(_DATA_FOLDER), help="where data goes meanwhile")
     arguments = parser.parse_args()
     if arguments.write and arguments.only:

@@ -145,7 +145,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.embedded", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=list(PARTS), help="only these figures")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to see that it works")
-    parser.add_argument("--write", action="store_true", help=f"also write the table to {page.PAGE.name}")
+    parser.add_argument("--write", action="store_true", help="also write the table to measurements.md")
     parser.add_argument("--folder", type=Path, default=Path(_DATA_FOLDER), help="where data goes meanwhile")
     given, began_s = parser.parse_args(), time.monotonic()
     if given.write and given.only:
