@@ -57,7 +57,7 @@ _COMMANDS: Final = {
     "compact-files": "Give the disk space of removed data back, one node at a time.",
     "keys": "Make keys for encryption at rest, and manage encrypted folders.",
     "subject": "Erase values that are encrypted per person.",
-    "certs": "Create a CA and certificates in FOLDER, for development.",
+    "certs": "Create a CA and certificates in FOLDER.",
     "completion": "Print the completion script for SHELL.",
 }
 """Commands with their help in `tallystick --help`, which loads none of them."""
