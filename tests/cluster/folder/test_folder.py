@@ -247,6 +247,8 @@ def test_a_folder_that_was_moved_or_deleted_ends_its_node(store: Store, tmp_path
         store.folder.rename(moved.folder)
         moved.wait_ended()
         assert "it was moved or deleted" in moved.log()
+        with pytest.raises(Invalid):  # A write on a connection whose end is not known yet would be undecided.
+            client.agent("x").read()
         with pytest.raises(Invalid, match="was moved or deleted while this program used it") as caught:
             client.agent("x").append(ops.increment("/n"))
         assert caught.value.reason is Reason.FOLDER_REFUSED
