@@ -27,7 +27,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NAMES = sorted(path.parent.name for path in HERE.glob("*/versions.toml"))
-BOTH_IN_CI = ("langgraph",)
+LONGEST = "langgraph"
 RELEASED_UNTIL = "2026-12-25"
 """Later releases of the frameworks' own dependencies are not installed either. Move it with the newest versions."""
 AT_ONCE = 2
@@ -90,9 +90,9 @@ def main():
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"only these: {', '.join(NAMES)}")
     parser.add_argument(
         "--versions",
-        choices=("both", "ci", "oldest", "newest", "today"),
+        choices=("both", "oldest", "newest", "today"),
         default="both",
-        help=f"ci: the newest, and both of {', '.join(BOTH_IN_CI)}; today: the newest that can be installed now",
+        help="today: the newest that can be installed now",
     )
     parser.add_argument("--install", action="store_true", help="only install, and print the path of each Python")
     parser.add_argument("--no-types", action="store_true", help="without mypy")
@@ -100,12 +100,12 @@ def main():
     arguments = parser.parse_args(sys.argv[1:split])
     if unknown := set(arguments.names) - set(NAMES):
         parser.error(f"no such integration: {', '.join(sorted(unknown))}")
-    runs = [(name, each) for name in arguments.names or NAMES for each in _versions(name, arguments.versions)]
+    runs = [(name, each) for name in arguments.names or NAMES for each in _versions(arguments.versions)]
     if arguments.install:
         for run in runs:
             print(install(*run))
         return 0
-    runs.sort(key=lambda run: run[0] not in BOTH_IN_CI)  # the longest first
+    runs.sort(key=lambda run: run[0] != LONGEST)
     with ThreadPoolExecutor(AT_ONCE) as pool:
         results = list(pool.map(lambda run: passes(*run, sys.argv[split + 1 :], types=not arguments.no_types), runs))
     failed = [run for run, has_passed in zip(runs, results, strict=True) if not has_passed]
@@ -115,10 +115,8 @@ def main():
     return 1 if failed else 0
 
 
-def _versions(name, choice):
-    if choice == "both" or (choice == "ci" and name in BOTH_IN_CI):
-        return ("oldest", "newest")
-    return ("newest",) if choice == "ci" else (choice,)
+def _versions(choice):
+    return ("oldest", "newest") if choice == "both" else (choice,)
 
 
 if __name__ == "__main__":

@@ -17,9 +17,9 @@ SEEDS = 40
 SHRINK_RUNS = 16
 
 
-def first_failure(kinds: Sequence[str], seconds: float) -> tuple[Plan, SeedFailed]:
-    """The first seed that fails."""
-    for seed in range(SEEDS):
+def first_failure(kinds: Sequence[str], seconds: float, known: int = 0) -> tuple[Plan, SeedFailed]:
+    """The first seed that fails. The search begins with a known one, which may pass once times have changed."""
+    for seed in dict.fromkeys([known, *range(SEEDS)]):
         plan = Plan(seed, seconds=seconds, kinds=kinds)
         outcome = run_seed(plan)
         if isinstance(outcome, SeedFailed):
@@ -48,7 +48,7 @@ def test_reads_that_ask_no_majority_are_found(monkeypatch: pytest.MonkeyPatch) -
 
     with monkeypatch.context() as patched:
         patched.setattr(ReplicatedLog, "ready", hasty)
-        plan, failure = first_failure(["drop", "pause"], 6.0)
+        plan, failure = first_failure(["drop", "pause"], 6.0, known=18)
         assert failure.kind in ("witness", "linearizability", "sessions", "documents", "contexts")  # all are read
         shrunk(plan, failure)
     assert isinstance(run_seed(plan), SeedPassed)  # the same seed, without the bug
