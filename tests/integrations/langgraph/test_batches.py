@@ -41,7 +41,7 @@ def history(graph):
 
 @KINDS
 @STATES
-@pytest.mark.parametrize(("durability", "most"), [("async", 1), ("exit", 1), ("sync", 4)])
+@pytest.mark.parametrize(("durability", "most"), [("async", 1), ("exit", 1), ("sync", 7)])
 async def test_a_turn_takes_one_read_and_few_commands_and_is_stored_when_it_returns(
     async_saver, new_saver, requests, is_async, state, durability, most
 ):

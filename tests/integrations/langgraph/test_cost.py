@@ -41,7 +41,7 @@ def test_questions_begin_and_end_without_a_command_of_their_own(saver, requests)
     graph = chain(saver, ask=lambda _: {"log": [interrupt("?")]})
     graph.invoke({"log": []}, thread(), durability="sync")
     assert [name for name in requests.names if name != "AppendRequest"] == ["ReadRequest", "TransactRequest"]
-    assert len(requests) <= 4  # the writes of the input may come after their step
+    assert len(requests) <= 5  # the read, two checkpoints, the writes of the input, and the interrupt
     requests.clear()
     graph.invoke(Command(resume=1), thread())
     assert len(requests) == 4  # the read, the answer, the node's writes, the checkpoint

@@ -3,6 +3,9 @@
 LangGraph calls `put` only after the previous one has returned, and does not say which one is the last. So the backlog
 joins the exit stack of the run's loop, where LangGraph waits for its own background calls, and the run cannot end
 before all is stored. That loop is not public. If it is not found as expected, each call is stored before it returns.
+
+With `durability="sync"`, each call waits until it is stored. The backlog then only keeps the calls in their order, and
+lets those that are made at the same time share a command.
 """
 
 from __future__ import annotations
@@ -79,9 +82,6 @@ class Backlog(Generic[T]):
     Args:
         loop: the result of `loop_of`.
         send: stores a batch.
-
-    Attributes:
-        is_sync: LangGraph starts a step only when the checkpoint before it is stored.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Backlog(Generic[T]):
         in_flight: InFlight,
         send: Callable[[Client, list[T]], Coroutine[object, None, None]],
     ) -> None:
-        self.is_sync: Final[bool] = loop.durability == "sync"
+        self._is_sync: Final[bool] = loop.durability == "sync"
         self._loop = weakref.ref(loop)
         self._agent, self._connection, self._in_flight, self._send = agent, connection, in_flight, send
         self._lock = threading.Lock()
@@ -114,7 +114,7 @@ class Backlog(Generic[T]):
         return not self._has_ended and is_async == self._is_async
 
     def add(self, call: T, size_bytes: int) -> bool:
-        """Add a call. Return whether its caller must wait, since the batch is full or an error is to be raised."""
+        """Add a call. Return whether its caller must wait: for the durability, a full batch or an error to raise."""
         with self._lock:
             if self._error is not None:
                 return True
@@ -126,7 +126,7 @@ class Backlog(Generic[T]):
             batch.size_bytes += size_bytes
             if len(batch.calls) >= BATCH_CALLS or batch.size_bytes >= BATCH_BYTES:
                 self._open = None
-            return self._open is None or self._has_ended
+            return self._is_sync or self._open is None or self._has_ended
 
     def flush(self, *, raises: bool = True) -> None:
         """Send all calls now, and wait for them. Raise the run's first error, if it had one."""

@@ -53,7 +53,7 @@ class Run:
         is_fork: that checkpoint was not the newest one.
         seq: the length of the agent's log when it was loaded.
         stored: the id of the last checkpoint that it stored.
-        backlog: its calls that have returned and are not stored yet, if it may have any.
+        backlog: its calls that are not stored yet, if it may have any.
         queued: the last checkpoint that it added to the backlog.
         asked: the ids of its questions, by the id of their checkpoint.
     """

@@ -152,8 +152,9 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """Store a checkpoint as the child of the one in the config, and return its config.
 
-        If a running graph calls this, the checkpoint may be stored up to 10 ms later, together with further ones. The
-        run waits for it as its `durability` says, and always before it ends. The same holds for `put_writes`.
+        The checkpoint is stored when this returns, unless the caller is a graph that runs with `durability="async"` or
+        `"exit"`. It may then be sent up to 10 ms later, together with further ones, and the run waits for it before it
+        ends. The same holds for `put_writes`.
 
         Raises:
             Conflict: the parent is not the newest checkpoint, and `get_tuple` did not load it as an older one.
@@ -164,7 +165,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             call = self._put(place, config, checkpoint, metadata, new_versions, is_queued=backlog is not None)
             if backlog is None:
                 self._connection.run(call.alone)
-            elif backlog.add(call, call.size_bytes) or _is_awaited(backlog, metadata):
+            elif backlog.add(call, call.size_bytes):
                 backlog.flush()
         return config_of(place, checkpoint["id"])
 
@@ -182,7 +183,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
             call = self._put(place, config, checkpoint, metadata, new_versions, is_queued=backlog is not None)
             if backlog is None:
                 await self._connection.call(call.alone)
-            elif backlog.add(call, call.size_bytes) or _is_awaited(backlog, metadata):
+            elif backlog.add(call, call.size_bytes):
                 await backlog.aflush()
         return config_of(place, checkpoint["id"])
 
@@ -609,11 +610,6 @@ def _backlog(place: Place, config: RunnableConfig, *, is_async: bool) -> Backlog
     """Return the backlog that takes a call, or None if the call must be stored before it returns."""
     run = runs.of(config, place.agent)
     return run.backlog if run is not None and run.backlog and run.backlog.takes_calls(is_async=is_async) else None
-
-
-def _is_awaited(backlog: Backlog[Call], metadata: CheckpointMetadata) -> bool:
-    """Return whether the next step relies on a checkpoint being stored. None waits for that of the input."""
-    return backlog.is_sync and metadata.get("source") != "input"
 
 
 def _is_output(call: Call) -> bool:
