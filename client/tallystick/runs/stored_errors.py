@@ -26,7 +26,7 @@ PARTS: Final = 200
 """Maximum number of the attributes of a remembered error or of an object in it, and of the members of a group."""
 
 _DEPTH: Final = 3
-"""How deep errors within errors are followed: causes, members of groups and attributes."""
+"""How deep the causes and attributes of errors within errors are followed."""
 
 _CREDENTIALS: Final = re.compile(r"auth|api_?key|cookie|credential|header|passw|secret|token$", re.IGNORECASE)
 """Errors of HTTP clients carry their request, and often the client. Fields with such names are not stored."""
@@ -36,14 +36,16 @@ _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
 def stored_error(error: BaseException, depth: int = 0) -> dict[str, Any]:
     """Return what `rebuilt_error` needs."""
+    classes = [_class_name(each) for each in type(error).__mro__ if issubclass(each, BaseException)]
     stored: dict[str, Any] = {
-        "classes": [_class_name(each) for each in type(error).__mro__ if issubclass(each, BaseException)],
+        # Workers of 0.3.0 rebuild only an `Exception`, also as a cause. Later ones stop at `BaseException`.
+        "classes": classes if isinstance(error, Exception) else [*classes, _class_name(Exception)],
         "message": _message(error),
         "args": [_stored(each, depth) for each in error.args[:PARTS]],
         "attributes": {name: _stored_field(name, value, depth) for name, value in islice(_fields(error), PARTS)},
     }
     if isinstance(error, BaseExceptionGroup):
-        stored["members"] = [stored_error(each, depth + 1) for each in error.exceptions[:PARTS]]
+        stored["members"] = [stored_error(each, depth + 1) for each in _chosen_members(error)]
     if error.__cause__ is not None and depth < _DEPTH:
         stored["cause"] = stored_error(error.__cause__, depth + 1)
     if _class_name(type(error)) == _PYDANTIC:
@@ -51,36 +53,88 @@ def stored_error(error: BaseException, depth: int = 0) -> dict[str, Any]:
     return stored
 
 
-def rebuilt_error(stored: dict[str, Any]) -> Exception:
-    """Return an exception that behaves like the stored one."""
-    error = next(made for names in stored["classes"] if (made := _empty_error(names, stored)) is not None)
+def rebuilt_error(stored: dict[str, Any], note: str = "") -> Exception:
+    """Return an exception that behaves like the one that ended a call or a run. This succeeds for every stored error.
+
+    Args:
+        note: is added to the error's own notes.
+    """
+    return cast("Exception", _any_error(stored, note))  # Only its causes and parts can be of another kind.
+
+
+def _any_error(stored: dict[str, Any], note: str = "") -> BaseException:
+    members = [_any_error(each) for each in stored.get("members", ())]
+    fields = {name: _rebuilt(value, name) for name, value in stored["attributes"].items()}
     if "members" not in stored:
-        object.__setattr__(error, "args", tuple(_rebuilt(each, "an argument") for each in stored["args"]))
-    for name, value in stored["attributes"].items():
-        with suppress(AttributeError, TypeError):  # it is read-only, or takes only one type
-            object.__setattr__(error, name, _rebuilt(value, name))
+        fields["args"] = tuple(_rebuilt(each, "an argument") for each in stored["args"])
     if "cause" in stored:
-        object.__setattr__(error, "__cause__", rebuilt_error(stored["cause"]))
+        fields["__cause__"] = _any_error(stored["cause"])
+    notes = fields.pop("__notes__", None)  # `add_note` and tracebacks need a list here.
+    if notes := [*(notes if isinstance(notes, list) else ()), *([note] if note else ())]:
+        fields["__notes__"] = notes
+    for names in stored["classes"]:
+        with suppress(Exception):  # This class can't be made without its `__init__`, so the next one is tried.
+            if (kind := _find_class(names, BaseException)) is not None:
+                return _error_of(kind, stored, members, fields)
+    return _error_of(Exception, stored, members, fields)
+
+
+def _error_of(
+    kind: type[BaseException], stored: dict[str, Any], members: list[BaseException], fields: dict[str, object]
+) -> BaseException:
+    """Return an error of a class, or of a subclass if the class's `__str__` needs something that wasn't kept."""
+    if _class_name(kind) == _PYDANTIC:
+        error = _with_fields(_rebuilt_validation(kind, stored["validation"]), fields)
+    else:
+        error = _with_fields(_new(kind, stored, members), fields)
     message = stored["message"]
-    if _message(error) != message and isinstance(message, str):  # Its `__str__` needs something that wasn't kept.
-        kind = type(error)
-        own = {"__str__": lambda _: message, "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-        with suppress(TypeError):
-            same = type(kind.__name__, (kind,), own)
-            copy = _new(same, stored)
-            for name, value in [("args", error.args), ("__cause__", error.__cause__), *_fields(error)]:
-                with suppress(AttributeError, TypeError):
-                    object.__setattr__(copy, name, value)
-            return copy
+    # Python formats the `object` of a `UnicodeError` without checking its type, which can crash the process.
+    is_printable = not (isinstance(error, UnicodeError) and isinstance(fields.get("object"), _Remains))
+    with suppress(Exception):
+        if is_printable and (_clipped(str(error)) == message or not isinstance(message, str)):  # It was redacted.
+            return error
+    own = {"__str__": lambda _: str(message), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    with suppress(Exception):  # Some classes of extension modules take no subclasses.
+        return _with_fields(_new(type(kind.__name__, (_Unannounced, kind), own), stored, members), fields)
     return error
+
+
+class _Unannounced:
+    """A base that keeps the other bases from hearing of a subclass, which they might register or refuse."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        pass
+
+
+def _with_fields(error: BaseException, fields: dict[str, object]) -> BaseException:
+    for name, value in fields.items():
+        with suppress(Exception):  # It is read-only, or takes only some values.
+            object.__setattr__(error, name, value)
+    return error
+
+
+def _chosen_members(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
+    """Return at most `PARTS` members in their order. The first of each class is preferred, for `except*`."""
+    firsts = {_kinds(each): index for index, each in reversed(list(enumerate(group.exceptions)))}
+    indexes = dict.fromkeys([*sorted(firsts.values()), *range(len(group.exceptions))])
+    return [group.exceptions[index] for index in sorted(islice(indexes, PARTS))]
+
+
+def _kinds(error: BaseException) -> frozenset[type]:
+    """Return the class of an error, and those of the errors in it if it is a group."""
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return frozenset([type(error)]).union(*map(_kinds, members))
 
 
 class _Remains:
     """An object within a remembered error. It has the fields that were JSON, and refuses everything else."""
 
-    def __init__(self, place: str, fields: dict[str, object], others: list[str] | None) -> None:
+    def __init__(self, place: str, stored: list[Any], fields: dict[str, object], others: list[str] | None) -> None:
         vars(self).update(fields)
         self.__place, self.__others = place, others
+        self.__stored__ = stored
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or (self.__others is not None and name not in self.__others):
@@ -116,7 +170,7 @@ def _not_kept(place: str) -> Invalid:
 
 def _fields(value: object) -> Iterator[tuple[str, object]]:
     """Yield the attributes of an object: those in its dictionary, and slots such as `errno`."""
-    yield from ((name, each) for name, each in getattr(value, "__dict__", {}).items() if isinstance(name, str))
+    yield from ((name, each) for name, each in getattr(value, "__dict__", {}).items() if _is_name(name))
     for kind in type(value).__mro__:
         for name, member in vars(kind).items():
             if isinstance(member, MemberDescriptorType) and not name.startswith("__"):
@@ -125,26 +179,39 @@ def _fields(value: object) -> Iterator[tuple[str, object]]:
                         yield name, each
 
 
+def _is_name(name: object) -> bool:
+    return type(name) is str and name.isprintable()
+
+
 def _stored_field(name: str, value: object, depth: int) -> list[Any]:
     return ["lost"] if value is not None and _CREDENTIALS.search(name) else _stored(value, depth)
 
 
 def _stored(value: object, depth: int) -> list[Any]:
     """Return a value as a list whose first item says what it is."""
+    try:
+        return _described(value, depth)
+    except Exception:  # noqa: BLE001 - a proxy or a closed object may raise anything when it is looked at
+        return ["lost"]
+
+
+def _described(value: object, depth: int) -> list[Any]:
+    if isinstance(value, _Remains):  # A parent has raised the error of its child again.
+        return value.__stored__
     if isinstance(value, enum.Enum) and _is_json(value.value):
         return ["enum", _class_name(type(value)), value.value]
     if _is_json(value):
         return ["json", value]
     if depth >= _DEPTH:
         return ["lost"]
-    if isinstance(value, Exception):
+    if isinstance(value, BaseException):
         return ["error", stored_error(value, depth + 1)]
     if type(value) is tuple and len(value) <= PARTS:
         return ["tuple", [_stored(each, depth + 1) for each in value]]
     public = ((name, each) for name, each in _fields(value) if not name.startswith("_"))
     fields = {name: _stored_field(name, each, _DEPTH) for name, each in islice(public, PARTS)}
     kept = {name: each for name, each in fields.items() if each != ["lost"]}
-    others = [name for name in dir(value) if not name.startswith("_") and name not in kept]
+    others = [name for name in dir(value) if _is_name(name) and not name.startswith("_") and name not in kept]
     is_true = not (hasattr(value, "__bool__") or hasattr(value, "__len__"))
     return ["object", kept, others if len(others) <= PARTS else None, is_true]
 
@@ -154,17 +221,17 @@ def _rebuilt(stored: list[Any], place: str) -> object:
         case ["json", value]:
             return value
         case ["enum", names, value]:
-            with suppress(ValueError):
+            with suppress(Exception):  # The enum may have lost this member.
                 return value if (kind := _find_class(names, enum.Enum)) is None else kind(value)
             return value
         case ["error", error]:
-            return rebuilt_error(error)
+            return _any_error(error)
         case ["tuple", items]:
             return tuple(_rebuilt(each, place) for each in items)
         case ["object", fields, others, is_true]:
             rebuilt = {name: _rebuilt(each, name) for name, each in fields.items()}
-            return (_TrueRemains if is_true else _Remains)(place.lstrip("_"), rebuilt, others)
-    return _Remains(place.lstrip("_"), {}, None)
+            return (_TrueRemains if is_true else _Remains)(place.lstrip("_"), stored, rebuilt, others)
+    return _Remains(place.lstrip("_"), stored, {}, None)
 
 
 def _is_json(value: Any) -> bool:
@@ -180,9 +247,13 @@ def _is_json(value: Any) -> bool:
 
 def _message(error: BaseException) -> str:
     try:
-        return str(error).encode(errors="replace")[:VALUE_BYTES].decode(errors="ignore")
+        return _clipped(str(error))
     except Exception:  # noqa: BLE001 - the text of any exception may fail
         return ""
+
+
+def _clipped(text: str) -> str:
+    return text.encode(errors="replace")[:VALUE_BYTES].decode(errors="ignore")
 
 
 def _class_name(kind: type) -> list[str]:
@@ -203,22 +274,20 @@ def _find_class(names: list[str], base: type) -> Any:
     return None
 
 
-def _empty_error(names: list[str], stored: dict[str, Any]) -> Exception | None:
-    kind = _find_class(names, Exception)
-    if kind is None:
-        return None
-    try:
-        return _rebuilt_validation(kind, stored["validation"]) if names == _PYDANTIC else _new(kind, stored)
-    except TypeError:  # a class of an extension module, which only that module can create
-        return None
+def _new(kind: type, stored: dict[str, Any], members: list[BaseException]) -> BaseException:
+    """Return an empty error. Of several built-in bases, only one can make it, and not always the first."""
+    arguments = (_group_message(stored), members) if issubclass(kind, BaseExceptionGroup) else ()
+    for builtin in (cast("Any", each) for each in kind.__mro__ if each.__module__ == "builtins"):
+        with suppress(TypeError):
+            return cast("BaseException", builtin.__new__(kind, *arguments))
+    raise TypeError(f"only its own module can make an error of the class {kind.__qualname__}")
 
 
-def _new(kind: type, stored: dict[str, Any]) -> Exception:
-    builtin: Any = next(each for each in kind.__mro__ if each.__module__ == "builtins")
-    arguments = []
-    if issubclass(kind, BaseExceptionGroup):
-        arguments = [str(_rebuilt(stored["args"][0], "the message")), list(map(rebuilt_error, stored["members"]))]
-    return cast("Exception", builtin.__new__(kind, *arguments))
+def _group_message(stored: dict[str, Any]) -> str:
+    match stored["attributes"].get("message"):
+        case ["json", str(message)]:
+            return message
+    return str(stored["message"])
 
 
 def _stored_validation(error: Any) -> JSON:

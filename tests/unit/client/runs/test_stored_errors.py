@@ -1,5 +1,6 @@
 """An error that a run remembers behaves like the first one, or says what it has lost."""
 
+import asyncio
 import errno
 import http
 import json
@@ -13,7 +14,7 @@ import pytest
 
 import tallystick
 from tallystick._model.json import decode, encode
-from tallystick.runs.stored_errors import VALUE_BYTES, rebuilt_error, stored_error
+from tallystick.runs.stored_errors import PARTS, VALUE_BYTES, rebuilt_error, stored_error
 
 
 def again(error):
@@ -130,3 +131,25 @@ def test_the_error_of_a_pydantic_model_is_caught_as_one():
     assert [(each["type"], each["loc"], each["input"]) for each in rebuilt.errors()] == [
         ("int_parsing", ("count",), "many")
     ]
+
+
+async def test_the_error_of_a_time_limit_comes_back_with_the_cancellation_that_caused_it():
+    with pytest.raises(TimeoutError) as caught:
+        await asyncio.wait_for(asyncio.Event().wait(), 0.001)
+    stored = stored_error(caught.value)
+    assert stored["cause"]["classes"].pop() == ["builtins", "Exception"]  # 0.3.0 needs this class, but didn't store it.
+    rebuilt = rebuilt_error(stored)
+    assert (type(rebuilt), type(rebuilt.__cause__)) == (TimeoutError, asyncio.CancelledError)
+
+
+def test_a_group_with_too_many_members_keeps_one_of_each_class():
+    members = [*(KeyError(number) for number in range(PARTS)), ExceptionGroup("inner", [OSError(5, "io")])]
+    rebuilt = again(ExceptionGroup("many", members))
+    assert repr(rebuilt.exceptions) == repr((*members[: PARTS - 1], members[-1]))
+
+
+def test_what_an_error_has_lost_is_still_refused_after_it_was_stored_again():
+    rebuilt = again(again(ApiError(response=Response())))
+    assert rebuilt.response and rebuilt.response.status_code is http.HTTPStatus.NOT_FOUND
+    with pytest.raises(tallystick.Invalid):
+        getattr(rebuilt.response, "headers", None)

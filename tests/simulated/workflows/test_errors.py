@@ -1,0 +1,61 @@
+"""An error that a run has stored can be read again: by a replay, by a caller, and in the run's description."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+import tallystick
+from tests.simulated.workflows.harness import happened, simulated
+
+
+@tallystick.step(attempts=1)
+async def ask_model(how):
+    try:
+        if how == "wait_for":
+            await asyncio.wait_for(asyncio.sleep(30), 1)
+        async with asyncio.timeout(1):
+            await asyncio.sleep(30)
+    except TimeoutError as error:
+        happened.append(type(error.__cause__))
+        raise
+
+
+@tallystick.workflow
+async def reply(agent, how):
+    try:
+        await ask_model(how)
+    except TimeoutError:
+        await agent.sleep(60)
+        raise
+
+
+@pytest.mark.parametrize("how", ["timeout", "wait_for"])
+@simulated()
+async def test_the_time_limit_in_a_step_is_the_same_error_in_a_replay(cluster, client, how):
+    async with client.worker(reply):
+        run = await client.agent("a").start(reply, how)
+        with pytest.raises(TimeoutError) as caught:
+            await run.result()
+    assert (await run.info()).error == "TimeoutError: "
+    assert happened == [type(caught.value.__cause__)]  # `asyncio.timeout` has a cause from Python 3.11.3 on.
+
+
+@dataclass(frozen=True)
+class DeclinedError(Exception):
+    code: int
+
+
+@tallystick.workflow
+async def decline(agent):
+    raise DeclinedError(51)
+
+
+@simulated()
+async def test_an_error_that_takes_no_attributes_is_described_and_raised(cluster, client):
+    async with client.worker(decline):
+        run = await client.agent("a").start(decline)
+        with pytest.raises(DeclinedError) as caught:
+            await run.result()
+    assert caught.value.code == 51
+    assert (await run.info()).error == "DeclinedError: 51"
