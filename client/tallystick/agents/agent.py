@@ -35,6 +35,7 @@ from tallystick._model.owned_names import owner_of
 from tallystick._rpc.call_limits import REFERENCES_KEPT
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.paged_read import PagedRead
+from tallystick._util.must_await import must_await
 from tallystick.agents import checkpoints, reads, removal, writes
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
 from tallystick.agents.reads import Parts, PartsRead, count
@@ -67,6 +68,7 @@ from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot, as_model, as_state
 from tallystick.schemas.version_cache import has_no_state
+from tallystick.secrets.escaping import may_have_references
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
 from tallystick.workflows.decorator import Workflow, stored_call
@@ -1031,7 +1033,7 @@ class Agent:
             if looks_like_reference(loaded):
                 loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
             result = decode(loaded)
-            return result if self._calls.guard is None else await self._steps.results.restored(result, timeout_s)
+            return await self._steps.results.restored(result, timeout_s) if may_have_references(loaded) else result
         if name in self._steps.retries:
             self._steps.retries.remove(name)
             on_failed = "retry"
@@ -1048,6 +1050,7 @@ class Agent:
             self._arguments.check(name, args, stacklevel=2)
         return await self._steps.results.restored(result, timeout_s)
 
+    @must_await
     async def ask(
         self,
         question: JSONLike,
@@ -1187,6 +1190,7 @@ class Agent:
         """
         await handle.send(self._workflows, self._ref, message, key)
 
+    @must_await
     async def receive(self, *, timeout_s: float | None = None) -> JSON:
         """In a workflow, wait for a message that `send` has put into the agent's inbox, and take it.
 

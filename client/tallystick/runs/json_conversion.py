@@ -59,7 +59,17 @@ def to_json(value: object) -> JSON:
         Invalid: it cannot be converted; the message names the type.
     """
     converted = _convert(value, 0)
-    encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
+    text = encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
+    return decode(text) if b"secret" in text else converted  # That replaces each `Secret` by its reference.
+
+
+def sent_json(value: object) -> JSON:
+    """Do the same as `to_json` for an argument of a workflow or a message, but leave each `Secret` in its place.
+
+    `encode` takes those, and only they may be stored as references.
+    """
+    converted = _convert(value, 0)
+    encode(converted)
     return converted
 
 
@@ -220,7 +230,7 @@ def _convert(value: object, depth: int) -> JSON:
     if depth >= MAX_DEPTH:
         raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
     if isinstance(value, Secret):
-        return _convert(value.to_json(), depth)
+        return cast("JSON", value)
     if isinstance(value, enum.Enum):
         return _convert(value.value, depth)
     if isinstance(value, float):
@@ -246,7 +256,7 @@ def _object(value: Mapping[Any, object], depth: int) -> dict[str, JSON]:
 def _key(key: object) -> str:
     if type(key) is str:
         return key
-    converted = _convert(key, 0)
+    converted = _convert(key.to_json() if isinstance(key, Secret) else key, 0)
     return converted if isinstance(converted, str) else encode(converted).decode()
 
 

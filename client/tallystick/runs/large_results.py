@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, encode
+from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, dumps, encode
 from tallystick.errors import Invalid, Reason
 from tallystick.payloads.payloads import Payloads
+from tallystick.secrets.escaping import escaped, fully_escaped, may_have_references, unescaped
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard
@@ -46,15 +47,18 @@ class LargeResults:
     def __init__(self, payloads: Payloads, guard: Guard | None = None) -> None:
         self._payloads = payloads
         self.guard: Final = guard
+        self._resolver = guard if guard is not None and guard.fetcher.sources else None
 
     def text(self, result: JSONLike) -> bytes:
         """Return a result as the JSON text that is stored, which has no secrets. Raises `Invalid` if it is not JSON."""
         text = encode(result)
-        return text if self.guard is None else self.guard.result(text)
+        if may_have_references(text):
+            text = dumps(escaped(result) if self._resolver is None else fully_escaped(decode(text)))
+        return text if self.guard is None else self.guard.redaction.json(text)
 
     async def restored(self, stored: JSON, timeout_s: float | None = None) -> JSON:
         """Return a stored result as the program gets it: with the secrets that `text` replaced by references."""
-        return stored if self.guard is None else await self.guard.restored(stored, timeout_s)
+        return unescaped(stored if self._resolver is None else await self._resolver.resolved(stored, timeout_s))
 
     def error(self, text: str) -> str:
         """Return the text of an error without secrets."""

@@ -1,9 +1,6 @@
 """Keep secrets out of all that a client writes. A client without `secrets=` and `redact=` has no guard.
 
 Mutations pass through `mutations` (`Calls.outgoing`), and all other writes through `request` (`Calls.write`).
-
-Results of steps are resolved when they are returned. A model may have written a reference into one, and must not get
-its value: so those that a result has of its own are stored with a `!` after the word `secret`, and returned as given.
 """
 
 from __future__ import annotations
@@ -12,18 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from tallystick._model.binary import START_UTF8
 from tallystick._model.convert import mutation_message
 from tallystick._model.json import JSON, decode, dumps, encode, pointer, split_pointer
 from tallystick._model.log import Mutation, Operation, OperationKind
 from tallystick._model.secret import SECRET
 from tallystick.secrets.fetcher import Fetcher
 from tallystick.secrets.redaction import Redaction
-from tallystick.secrets.references import MARK_START, REDACTED, REDACTED_START, REFERENCE, Substitution, with_texts
+from tallystick.secrets.references import REDACTED, REDACTED_START, REFERENCE, Substitution
 from tallystick.secrets.sources import SecretSource
 
 _JSON_FIELDS: Final = frozenset({"metadata", "pending_calls", "note"})
-_SIGNS: Final = (SECRET.encode(), MARK_START.encode(), START_UTF8)
 
 
 class Guard:
@@ -84,23 +79,14 @@ class Guard:
             elif field.name == "checkpoint" and field.message_type is not None:
                 self.request(value)
 
-    def result(self, text: bytes) -> bytes:
-        """Return the JSON text to store for that of a step's result. `restored` is the way back."""
-        if self.fetcher.sources and any(each in text for each in _SIGNS):
-            text = dumps(with_texts(decode(text), _escape_text, _escape_key))
-        return self.redaction.json(text)
-
-    async def restored(self, stored: JSON, timeout_s: float | None = None) -> JSON:
-        """Return a stored result with the current values of the secrets that `result` took out."""
-        if not self.fetcher.sources:
-            return stored
+    async def resolved(self, stored: JSON, timeout_s: float | None = None) -> JSON:
+        """Return a stored value with the current values of the secrets that redaction took out."""
         search = Substitution(reveal=True)
         search.value(stored)
         if search.references:
             secrets = await self.fetcher.fetch(search.references, timeout_s or self._timeout_s)
             stored = Substitution(secrets, reveal=True).value(stored)
-        restored: JSON = with_texts(stored, _unescape_text, _unescape_key)
-        return restored
+        return stored
 
     @staticmethod
     def has_lost(value: JSON) -> bool:
@@ -119,19 +105,3 @@ def _removal(with_strings: JSON, patch: JSON) -> dict[str, JSON]:
             elif inner := _removal(item, patch[key]):
                 removal[key] = inner
     return removal
-
-
-def _escape_text(text: str) -> str:
-    return text.replace(MARK_START, f"{MARK_START}!")
-
-
-def _unescape_text(text: str) -> str:
-    return text.replace(f"{MARK_START}!", MARK_START)
-
-
-def _escape_key(key: str) -> str:
-    return f"{key}!" if key.rstrip("!") == SECRET else key
-
-
-def _unescape_key(key: str) -> str:
-    return key.removesuffix("!") if key.rstrip("!") == SECRET else key

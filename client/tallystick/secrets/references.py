@@ -126,7 +126,7 @@ def with_texts(value: Any, text: Callable[[str], str], key: Callable[[str], str]
         return text(value)
     if isinstance(value, bytes):
         return text(value.decode("latin-1")).encode("latin-1")
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return [with_texts(item, text, key) for item in value]
     if isinstance(value, dict):
         return {key(text(name)): with_texts(item, text, key) for name, item in value.items()}

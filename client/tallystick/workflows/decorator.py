@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, TypeVar, cast, overload
 from tallystick._model.json import JSON, check_text
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
-from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.json_conversion import Types, sent_json
 from tallystick.runs.step_function import is_async, is_generator
 
 ResultT = TypeVar("ResultT")
@@ -146,7 +146,7 @@ def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapp
     name = named if isinstance(named, str) else named.name
     check_text(workflow=name)
     try:
-        return name, to_json({"args": args, "kwargs": dict(sorted(kwargs.items()))})
+        return name, sent_json({"args": args, "kwargs": dict(sorted(kwargs.items()))})
     except Invalid as error:
         text = f"an argument of workflow {name}: {error.message}. Connections belong into globals"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None

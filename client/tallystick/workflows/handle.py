@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar, cast
 
 from tallystick._model.json import JSON, check_text, decode
+from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Invalid, TallystickError
-from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.json_conversion import Types, sent_json
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
@@ -68,6 +69,7 @@ class RunHandle(Generic[ResultT]):
         """The id of the run, which is unique for its agent."""
         return self._id
 
+    @must_await
     async def result(self, *, timeout_s: float | None = None) -> ResultT:
         """Wait until the run has ended, and return its result or raise its error.
 
@@ -252,9 +254,9 @@ class RunHandle(Generic[ResultT]):
     async def _error(self, run: workflow_pb2.RunInfo) -> Exception:
         stored = cast("dict[str, Any]", await self._store.load(run.result))
         if "error" in stored:
-            error = rebuilt_error(stored["error"])
-            if frames := stored.get("traceback"):
-                error.add_note(f"Run {self._id} of agent {self._agent} raised it here:\n{frames.rstrip()}")
+            frames = str(stored.get("traceback", "")).rstrip()
+            note = frames and f"Run {self._id} of agent {self._agent} raised it here:\n{frames}"
+            error = rebuilt_error(stored["error"], note)
             mark_final(error)
             return error
         return WorkersLost(
@@ -286,7 +288,7 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
         raise Invalid(
             "a message cannot be None, which `receive` returns if there is none", metadata={"field": "message"}
         )
-    value = to_json(message)
+    value = sent_json(message)
     if payload_reference(value) is not None:  # A later execution would get the payload's content in its place.
         raise Invalid("a message cannot have just the keys $result and names", metadata={"field": "message"})
 

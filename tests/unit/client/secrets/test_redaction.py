@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from tallystick import Invalid, Mutation, Operation, OperationKind, ops
 from tallystick._model.json import decode, encode
+from tallystick.runs.large_results import LargeResults
 from tallystick.secrets import Env
 from tallystick.secrets.guard import Guard
 from tallystick.secrets.limits import REMEMBERED
@@ -154,9 +155,12 @@ VALUES = st.recursive(
 @settings(max_examples=150, deadline=None)
 @given(result=VALUES)
 async def test_a_result_comes_back_as_it_was_with_its_own_references_unresolved(guard, result):
-    stored = decode(guard.result(encode(result)))
+    with_sources, without = LargeResults(None, guard), LargeResults(None)
+    stored = decode(with_sources.text(result))
     assert "0123456789" not in repr(stored)
-    assert await guard.restored(stored) == result
+    assert await with_sources.restored(stored) == result
+    for reader in (with_sources, without):
+        assert await reader.restored(decode(without.text(result))) == result
 
 
 def test_operations_that_are_not_valid_are_refused_as_without_redaction(guard):

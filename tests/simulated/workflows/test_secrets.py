@@ -1,0 +1,112 @@
+"""Text that looks like a reference to a secret stays text on its way through a run. Real references still arrive."""
+
+import pytest
+
+import tallystick
+from tallystick.secrets import Env
+from tests.simulated.workflows.harness import happened, has_status, note, output_of, simulated
+
+KEY = "an-example-of-a-key"
+REFERENCE = {"$secret": "env:CRM_KEY"}
+TEXT = {
+    "texts": ["say {{secret:env:CRM_KEY}}", "{{secret:env:CRM_KEY|url  }}", "{{secret:env:DB}}", "${{secrets.TOKEN}}"],
+    "escaped": ["{{secret!:env:CRM_KEY}}", "{{secret!!", {"$secret!": "env:CRM_KEY"}],
+    "objects": [REFERENCE, {"$secret": "no reference"}, {"{{secret:env:CRM_KEY}}": 1}],
+    "bytes": [b"{{secret:env:CRM_KEY}}", b"\xff" * 99 + b"{{secret:env:CRM_KEY|url}}"],
+}
+CLIENTS = {"plain": {}, "redacting": {"redact": True}, "with sources": {"secrets": [Env("CRM_*")]}}
+
+
+@pytest.fixture(autouse=True)
+def _key(monkeypatch):
+    monkeypatch.setenv("CRM_KEY", KEY)
+
+
+@tallystick.step(attempts=1)
+async def refuse(text):
+    raise ValueError(text)
+
+
+@tallystick.workflow
+async def echo(agent, given):
+    got = [given, await agent.receive(), await agent.ask("What?", id="q", response_schema={}), await note(given)]
+    try:
+        await refuse(given)
+    except ValueError as error:
+        got.append(error.args[0])
+    await agent.sleep(3600)
+    tallystick.emit(got)
+    return got
+
+
+@tallystick.workflow
+async def fail(agent, given):
+    happened.append(given)
+    raise ValueError(given)
+
+
+@pytest.mark.parametrize(
+    ("caller", "first", "second"),
+    [
+        ("plain", "with sources", "with sources"),
+        ("redacting", "with sources", "plain"),
+        ("with sources", "plain", "with sources"),
+    ],
+)
+@simulated()
+async def test_text_stays_as_it_was_written_whoever_has_sources(cluster, client, caller, first, second):
+    async with cluster.connect(**CLIENTS[caller]) as front:
+        await front.agent("a").send(TEXT)
+        run = await front.agent("a").start(echo, TEXT)
+        async with cluster.connect(**CLIENTS[first]) as back, back.worker(echo):
+            await has_status(run, "waiting")
+            await front.answer("q", TEXT)
+            await cluster.sleep(10)
+        async with cluster.connect(**CLIENTS[second]) as back, back.worker(echo):
+            await cluster.sleep(3600)
+            assert await run.result() == [TEXT] * 5
+        assert await output_of(run) == [("value", [TEXT] * 5), ("end", "done")]
+        assert (await run.info()).arguments["args"] == [TEXT]
+    assert happened == [TEXT]
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 300_000], ids=["small", "payload"])
+@simulated()
+async def test_the_text_of_a_schedule_and_of_an_error_stays_text(cluster, client, padding):
+    await client.agent("a").schedule("often", fail, [TEXT, padding], cron="* * * * *")
+    async with cluster.connect(**CLIENTS["with sources"]) as back:
+        async with back.worker(fail):
+            await cluster.sleep(61)
+        assert happened[0] == [TEXT, padding]
+        async with client.worker(fail):
+            with pytest.raises(ValueError, match="say") as caught:
+                await (await back.agent("b").start(fail, TEXT)).result()
+    assert caught.value.args == (TEXT,)
+
+
+@tallystick.workflow
+async def receive_both(agent, given):
+    happened.extend([given, await agent.receive()])
+
+
+@simulated()
+async def test_a_secret_that_is_passed_on_purpose_arrives(cluster, client):
+    async with cluster.connect(**CLIENTS["with sources"]) as back, back.worker(receive_both):
+        key = await back.secrets.resolve(REFERENCE)
+        for sender, value, arriving in [
+            (back, key, REFERENCE),
+            (back, f"Bearer {key.reveal()}", f"Bearer {KEY}"),
+            (client, (key, REFERENCE), [KEY, REFERENCE]),
+        ]:
+            happened.clear()
+            await sender.agent("a").send(value)
+            run = await sender.agent("a").start(receive_both, value)
+            await run.result()
+            assert happened == [arriving] * 2
+            assert KEY not in repr(await client.agent("a").get_run(run.id).info())
+
+
+@simulated()
+async def test_text_that_is_no_reference_is_stored_as_older_workers_read_it(cluster, client):
+    run = await client.agent("a").start(fail, "${{secrets.TOKEN}}")
+    assert b"${{secrets.TOKEN}}" in (await client._workflows.get("a", run.id)).run.arguments
