@@ -7,10 +7,11 @@ import what a call needs when it is made.
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
 
+from tallystick._util.must_await import MustAwait
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
@@ -22,20 +23,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 ResultT_co = TypeVar("ResultT_co", covariant=True)
-
-
-class Done:
-    """The answer of `done` for a coroutine function: `await` it. Without `await` it has no truth value."""
-
-    def __init__(self, answer: Coroutine[object, None, bool]) -> None:
-        self._answer = answer
-
-    def __await__(self) -> Generator[object, None, bool]:
-        return self._answer.__await__()
-
-    def __bool__(self) -> bool:
-        self._answer.close()
-        raise TypeError("`done` of a coroutine function must be awaited: `if await send.done(...)`")
 
 
 class PlainStep(Protocol[P, ResultT_co]):
@@ -190,7 +177,7 @@ def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
     return call, done
 
 
-def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[..., Done]]:
+def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[..., Awaitable[bool]]]:
     async def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
@@ -203,9 +190,9 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
 
             raise shortened(error)  # noqa: B904 - the same one
 
-    def done(*values: object) -> Done:
+    def done(*values: object) -> Awaitable[bool]:
         scope = _scope(decorated)
-        return Done(scope.run.is_done(scope, decorated, values))
+        return MustAwait(scope.run.is_done(scope, decorated, values), f"{decorated.label}.done")
 
     return call, done
 

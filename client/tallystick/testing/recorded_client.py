@@ -14,9 +14,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from tallystick._model.log import MAIN, Appended, Snapshot
+from tallystick._util.must_await import MustAwaitMethod
 from tallystick.agents.agent import Agent
 from tallystick.testing.call_log import OK, CallLog, LoggedCall, outcome_of, printable
 from tallystick.testing.history_recorder import HistoryRecorder
@@ -126,6 +127,8 @@ def _recording_class(kind: type) -> type:
         method = _PREFIXES[kind.__name__] + _BLOCKS.get(name, name)
         if inspect.iscoroutinefunction(member):
             members[name] = functools.wraps(member)(_recording_coroutine(kind, name, method))
+            if isinstance(member, MustAwaitMethod):
+                members[name] = MustAwaitMethod(cast("Any", members[name]))
         elif inspect.isfunction(member) and _returns(member, "AsyncGenerator", *_PREFIXES):
             members[name] = functools.wraps(member)(_recording_function(kind, name, method))
         elif isinstance(member, property | functools.cached_property):

@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
 from tallystick._blocking.portal import Portal
 from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._util.must_await import must_await
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.log import Change, Effect, StoredStep
@@ -98,6 +99,7 @@ class TestAgent:
         self.name: Final = _AGENT[1]
         self._scope = scope
 
+    @must_await
     async def ask(
         self,
         question: JSONLike,
