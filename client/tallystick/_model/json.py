@@ -158,19 +158,22 @@ def dumps(value: object, options: int = 0) -> bytes:
     return orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
 
 
-def _find_invalid(value: JSONLike) -> str:
-    """Return the JSON Pointer of the first value that is not JSON; "" if it is the value itself."""
-    items: Iterable[tuple[str | int, JSONLike]] = ()
-    if isinstance(value, dict):
-        items = value.items()
-    elif isinstance(value, list | tuple):
-        items = enumerate(value)
-    for key, item in items:
-        try:
-            _encode(item)
-        except Invalid:
-            return _printable(pointer(key)) + _find_invalid(item)
-    return ""
+def _find_invalid(value: JSONLike, depth: int = 0) -> str | None:
+    """Return the JSON Pointer of the first value that is not JSON, or None. Each value is looked at once."""
+    items: Iterable[tuple[str | int, JSONLike]]
+    if depth < MAX_DEPTH and isinstance(value, dict | list | tuple):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, item in items:
+            if (place := _find_invalid(item, depth + 1)) is not None:
+                return _printable(pointer(key)) + place
+        if type(value) in (list, tuple):
+            return None
+        value = dict.fromkeys(value) if type(value) is dict else value  # Its keys are left to check.
+    try:
+        _encode(value)
+    except Invalid:
+        return ""
+    return None
 
 
 def check_text(**texts: str | None) -> None:

@@ -22,6 +22,8 @@ from tallystick.http.turns import Turns
 
 COOKIE: Final = "tallystick"
 
+_ADMITTED: Final = "tallystick.admitted"
+
 
 class Gate:
     """Decides for each request which client serves it, and what it may touch."""
@@ -55,7 +57,8 @@ class HostGate(Gate):
         """Ask the host's function."""
         decision = self._allow(request, need)
         if (await decision if inspect.isawaitable(decision) else decision) is not True:
-            raise HTTPException(403, "the application does not allow this request")
+            hint = ", whose body names no workflow" if need.action == "start" and not need.workflow else ""
+            raise HTTPException(403, f"the application does not allow this request{hint}")
 
 
 class BearerGate(Gate):
@@ -145,6 +148,13 @@ class TokenGate(BearerGate):
             if not self._users[token]:
                 del self._users[token]
 
+    async def check(self, request: Request, need: Need) -> None:
+        """Let a node refuse an unknown token before a large body is parsed. The nodes decide everything else later."""
+        size = request.headers.get("content-length", "")
+        is_small = size.isdecimal() and len(size) < 10 and int(size) <= limits.SMALL_BODY_BYTES
+        if need.action in ("write", "start", "send", "answer") and not is_small:
+            await _store_of(request).client.access.whoami()
+
     def _open(self, token: str) -> Store:
         if not (token.isascii() and token.isprintable()) or " " in token:
             raise HTTPException(401, "the token has characters that no token has")
@@ -165,6 +175,17 @@ class TokenGate(BearerGate):
 async def admit(request: Request, need: Need) -> Store:
     """Return the store of a request that may do what it needs. Every route gets its store only from here."""
     gate: Gate = request.app.state.gate
-    await gate.check(request, need)
+    if request.scope.pop(_ADMITTED, None) != need:
+        await gate.check(request, need)
+    return _store_of(request)
+
+
+async def admit_early(request: Request, need: Need) -> None:
+    """Admit a request before its body is validated. If its route then needs the same, the gate isn't asked again."""
+    await admit(request, need)
+    request.scope[_ADMITTED] = need
+
+
+def _store_of(request: Request) -> Store:
     store: Store = request.scope["tallystick.store"]
     return store

@@ -7,6 +7,15 @@ from typing import Final
 BODY_BYTES: Final = 4 * 1024 * 1024
 """Size of a request's body. A larger one is refused with 413."""
 
+OPERATIONS: Final = 10_000
+"""Operations of a mutation, as on the nodes. More are refused with 413 before they are validated."""
+
+MESSAGE_BYTES: Final = 512 * 1024
+"""Size of a message for an inbox, as on the nodes. A larger one is refused with 413 before it is converted."""
+
+SMALL_BODY_BYTES: Final = 64 * 1024
+"""A larger body is parsed on a thread, and with `--forward-tokens` only after a node has accepted the token."""
+
 PAGE_ITEMS: Final = 1000
 """Items of a page. The default is 100."""
 

@@ -5,11 +5,15 @@ Answers are the records of the command line's `--json`. They are described here,
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Annotated, Any, Literal, NotRequired
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 from typing_extensions import TypedDict  # Pydantic needs this one before Python 3.12.
 
+from tallystick._model.json import dumps
+from tallystick.errors import Invalid, Reason
+from tallystick.http.limits import MESSAGE_BYTES, OPERATIONS
 from tallystick.workflows.values import RunStatus
 
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
@@ -20,6 +24,15 @@ Seconds = Annotated[float, Field(ge=0, le=1e9)]
 
 class _Body(BaseModel):
     model_config = ConfigDict(strict=True, extra="forbid")  # A misspelt member must not be ignored.
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_few_members(cls, value: object) -> object:
+        """Pydantic would describe each unknown member, which takes seconds for the most that a body can have."""
+        if isinstance(value, dict) and len(value) > len(cls.model_fields):  # Then one of its first is unknown.
+            names = [*islice(value, len(cls.model_fields) + 1), *cls.model_fields]
+            return {name: value[name] for name in names if name in value}
+        return value
 
 
 class NewOperation(_Body):
@@ -33,11 +46,19 @@ class NewOperation(_Body):
 class NewMutation(_Body):
     """Either `operations`, which are applied all or none, or an event of a `kind` that leaves the state as it is."""
 
-    operations: list[NewOperation] | None = None
+    operations: Annotated[list[NewOperation], Field(fail_fast=True)] | None = None
     kind: str | None = None
     payload: Any = None
     cause: str = ""
     schema_version: Annotated[int, Field(ge=0, lt=2**31)] = 0
+
+    @field_validator("operations", mode="before")
+    @classmethod
+    def _within_limit(cls, operations: object) -> object:
+        if isinstance(operations, list) and len(operations) > OPERATIONS:
+            metadata = {"field": "operations", "limit": str(OPERATIONS), "unit": "items"}
+            raise Invalid(f"too many operations; the limit is {OPERATIONS}", reason=Reason.TOO_LARGE, metadata=metadata)
+        return operations
 
 
 class NewCheckpoint(_Body):
@@ -66,6 +87,15 @@ class NewMessage(_Body):
     """A message for the inbox of an agent. It can be any JSON but null."""
 
     message: Any
+
+    @field_validator("message")
+    @classmethod
+    def _within_limit(cls, message: object) -> object:
+        if (size_bytes := len(dumps(message))) > MESSAGE_BYTES:
+            metadata = {"field": "message", "limit": str(MESSAGE_BYTES), "unit": "bytes"}
+            text = f"message has {size_bytes} bytes, the limit is {MESSAGE_BYTES}"
+            raise Invalid(text, reason=Reason.TOO_LARGE, metadata=metadata)
+        return message
 
 
 class NewAnswer(_Body):

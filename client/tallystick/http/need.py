@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
+Action: TypeAlias = Literal["read", "write", "start", "cancel", "retry", "send", "answer"]
+
 
 @dataclass(frozen=True, slots=True)
 class Need:
@@ -18,10 +20,10 @@ class Need:
         agent: the name of one agent, with all of its branches.
         prefix: a listing or a watch covers all agents whose names begin with this.
         context: the name of a context.
-        workflow: with "start", the name of the workflow.
+        workflow: with "start", the name of the workflow, or "" if the body has none.
     """
 
-    action: Literal["read", "write", "start", "cancel", "retry", "send", "answer"]
+    action: Action
     agent: str = ""
     prefix: str = ""
     context: str = ""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Callable, Coroutine
+from codecs import BOM_UTF8
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any, Final
 from urllib.parse import unquote
@@ -11,6 +14,7 @@ from urllib.parse import unquote
 from fastapi import Header, Path, Query
 from fastapi.routing import APIRoute
 from pydantic import AfterValidator
+from pydantic_core import SchemaValidator, ValidationError, core_schema
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -19,11 +23,25 @@ from starlette.types import Scope
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
 from tallystick.http import limits
-from tallystick.http.need import Need
+from tallystick.http.gates import admit_early
+from tallystick.http.need import Action, Need
 from tallystick.json_text import from_text
 
 _SEQ_TAG: Final = re.compile(r'(?:W/)?"([0-9]{1,18})"|([0-9]{1,18})')  # A proxy that compresses makes a tag weak.
 _UNESCAPED_PLUS: Final = re.compile(r"(:[0-9.]+) (?=[0-9:]+$)")  # The + of a zone arrives as a space in a query.
+_ACTIONS: Final[Mapping[str, Action]] = {
+    "append": "write",
+    "create_checkpoint": "write",
+    "start_run": "start",
+    "send_message": "send",
+    "answer_question": "answer",
+}
+"""The action of each route that has a body."""
+
+_NAME: Final = core_schema.with_default_schema(core_schema.str_schema(), default="", on_error="default")
+_START: Final = core_schema.typed_dict_schema({"workflow": core_schema.typed_dict_field(_NAME, required=False)})
+_WORKFLOW: Final = SchemaValidator(core_schema.with_default_schema(_START, default={}, on_error="default"))
+"""Reads the workflow of a start. It makes no Python objects for the rest of the body, as even an error would."""
 
 
 def _without_quotes(text: str | None) -> str | None:
@@ -93,12 +111,16 @@ def time_in(field: str, text: str | None) -> datetime | None:
 
 
 class StrictRoute(APIRoute):
-    """A route that refuses what FastAPI would ignore or change: unknown parameters, repeated keys and huge numbers."""
+    """A route that refuses what FastAPI would ignore or change: unknown parameters, repeated keys and huge numbers.
+
+    It admits a request before it parses and validates the body, so that a visitor can't keep the server busy with one.
+    """
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
         """Return FastAPI's handler behind these checks."""
         handle = super().get_route_handler()
         known = [parameter.alias for parameter in self.dependant.query_params]
+        action = None if self.body_field is None else _ACTIONS[self.name]
 
         async def checked(request: Request) -> Response:
             for name in request.query_params:
@@ -107,8 +129,10 @@ class StrictRoute(APIRoute):
                     raise Invalid(f"this path has no parameter {name!r:.100}; {expected}")
             if request.method == "POST" and not _is_json(request) and (self.body_field or _may_be_forged(request)):
                 raise HTTPException(415, "the request needs the header Content-Type: application/json")
-            if self.body_field is not None:
-                request = await _JsonRequest.read(request)
+            if action is not None:
+                request = _JsonRequest(request.scope, request.receive)
+                await admit_early(request, await _need_of(request, action))
+                await request.json()  # FastAPI would replace the error of a body that is no JSON.
             return await handle(request)
 
         return checked
@@ -126,26 +150,34 @@ def _may_be_forged(request: Request) -> bool:
 
 
 class _JsonRequest(Request):
-    """A request whose body has been read and parsed."""
+    """A request whose body is read within its limit and parsed strictly, once the route or the host asks for it."""
 
-    content: bytes
-    value: JSON
-
-    @classmethod
-    async def read(cls, request: Request) -> _JsonRequest:
-        parsed = cls(request.scope, request.receive)
-        parsed.content = await _limited_body(request)
-        try:
-            parsed.value = from_text(parsed.content.decode("utf-8-sig"))
-        except UnicodeDecodeError:
-            raise Invalid("the body is not UTF-8", reason=Reason.INVALID_JSON, advice="") from None
-        return parsed
+    _content: bytes | None = None
+    _parsed: list[JSON] | None = None
 
     async def body(self) -> bytes:
-        return self.content
+        if self._content is None:
+            self._content = await _limited_body(Request(self.scope, self.receive))
+        return self._content
 
     async def json(self) -> JSON:
-        return self.value
+        if self._parsed is None:
+            try:
+                text = (await self.body()).decode("utf-8-sig")
+            except UnicodeDecodeError:
+                raise Invalid("the body is not UTF-8", reason=Reason.INVALID_JSON, advice="") from None
+            is_small = len(text) <= limits.SMALL_BODY_BYTES
+            self._parsed = [from_text(text) if is_small else await asyncio.to_thread(from_text, text)]
+        return self._parsed[0]
+
+
+async def _need_of(request: Request, action: Action) -> Need:
+    """Return the need of a request with a body. Anybody can send one, so this does as little with it as possible."""
+    agent, workflow = unquote(request.path_params["agent"]), ""
+    if action == "start":
+        with suppress(ValidationError):  # It is no JSON.
+            workflow = _WORKFLOW.validate_json((await request.body()).removeprefix(BOM_UTF8)).get("workflow", "")
+    return Need(action, agent, workflow=workflow)
 
 
 async def _limited_body(request: Request) -> bytes:

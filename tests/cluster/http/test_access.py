@@ -150,6 +150,9 @@ async def test_forwarded_tokens_have_the_rights_that_the_nodes_give_them(tmp_pat
         with HttpCommand(endpoint, "--forward-tokens", "--tls-ca", ca, secret="none") as server:
             async with server.client(ann.text) as anns, server.client(bob.text) as bobs, server.client() as nobodys:
                 assert refusal(await nobodys.get("/v1/agents")) == (401, "UNAUTHENTICATED")
+                large = {"operations": [{}] * limits.SMALL_BODY_BYTES}
+                assert refusal(await nobodys.post("/v1/agents/a/log", json=large)) == (401, "UNAUTHENTICATED")
+                assert refusal(await anns.post("/v1/agents/a/log", json=large)) == (413, "TOO_LARGE")
                 assert refusal(await anns.get("/v1/events?agent=bob/1")) == (403, "DENIED")
                 del nobodys.headers["Authorization"]
                 nobodys.cookies = (await anns.post("/v1/session")).cookies
