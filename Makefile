@@ -6,13 +6,20 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 STAMP := $(VENV)/.installed
 
-.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-under-load test-long test-console test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
+.PHONY: setup demo demo-cluster test test-all test-slow test-transports test-transports-quick test-under-load test-long test-console test-http bench-http console-picture test-integrations test-langgraph-suite test-wheel test-deploy test-image sim same-traces run-programs guards released released-quick lint format proto docs check-generated bench bench-peers savers-table bench-embedded bench-libraries bench-workflows chaos power fuzz clean
 
 setup: $(STAMP)
 
+# INSTALLER=uv is several times as fast, but it doesn't read the configuration of pip, such as the address of a mirror.
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 $(STAMP): pyproject.toml
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[node,dev]'
+ifeq ($(INSTALLER),uv)
+	$(PIP_INSTALL) uv
+	$(BIN)/python -m uv --quiet pip install --python $(BIN)/python -e '.[node,dev]'
+else
+	$(PIP_INSTALL) -e '.[node,dev]'
+endif
 	touch $(STAMP)
 
 demo: setup   ## an agent on a folder store is killed, and continues
@@ -26,8 +33,13 @@ demo-cluster: setup   ## three examples: a migration under kill -9, a plan throu
 	@printf '\nPart 3: a paused agent loses its lease; an offline agent reconciles its writes.\n'
 	@$(BIN)/python examples/owners/demo.py
 
-test: setup   ## the quick tests, and a few on real nodes; needs only Python
+SUBJECTS := $(BIN)/python -m tests.subjects $(ONLY) --
+test: setup   ## the quick tests, and a few on real nodes; needs only Python; ONLY=workflows: the quick and slow ones of a subject
+ifdef ONLY
+	$(SUBJECTS)
+else
 	$(BIN)/python -m pytest -m 'not slow and not long' tests/cluster/smoke tests/unit tests/simulated tests/property
+endif
 
 test-all: setup   ## the quick and the slow tests
 	$(BIN)/python -m pytest
@@ -36,37 +48,41 @@ test-slow: setup   ## what `test-all` has beyond `test`
 	$(BIN)/python -m pytest -m 'slow and not long'
 
 # All other tests with real nodes run only on the default transports (tests/plugins/transports.py).
-ON_STREAM_TRANSPORT := smoke/test_failover.py access/test_access_guard.py agents/test_bad_input.py agents/test_reads.py \
-	operations/test_rolling_restart.py
+ON_ALL_TRANSPORTS := smoke/test_failover.py access/test_access_guard.py
+ON_STREAM_TRANSPORT := $(ON_ALL_TRANSPORTS) agents/test_bad_input.py agents/test_reads.py operations/test_rolling_restart.py
 ON_OLD_TRANSPORTS := $(ON_STREAM_TRANSPORT) smoke/test_context_board.py access/test_tls.py agents/test_watch.py \
 	faults/test_durability.py operations/test_members.py
 test-transports: setup   ## some tests with real nodes again, on the older transports
-	TEST_TRANSPORTS=old $(BIN)/python -m pytest $(addprefix tests/cluster/,$(ON_OLD_TRANSPORTS))
-	TEST_TRANSPORTS=stream $(BIN)/python -m pytest $(addprefix tests/cluster/,$(ON_STREAM_TRANSPORT))
+	TEST_TRANSPORTS=old $(BIN)/python -m pytest -m '' $(addprefix tests/cluster/,$(ON_OLD_TRANSPORTS))
+	TEST_TRANSPORTS=stream $(BIN)/python -m pytest -m '' $(addprefix tests/cluster/,$(ON_STREAM_TRANSPORT))
+
+test-transports-quick: setup   ## only failover and the access guard on the older transports
+	TEST_TRANSPORTS=old $(BIN)/python -m pytest -n 2 $(addprefix tests/cluster/,$(ON_ALL_TRANSPORTS))
+	TEST_TRANSPORTS=stream $(BIN)/python -m pytest -n 2 $(addprefix tests/cluster/,$(ON_ALL_TRANSPORTS))
 
 test-under-load: setup   ## the tests with real nodes ROUNDS times, while every core is busy; or ONLY=path
 	$(BIN)/python -m tests.under_load $(or $(ROUNDS),3) $(or $(ONLY),tests/cluster tests/chaos tests/power)
 
-test-long: setup   ## the long tests alone: searches over seeds, every byte changed
-	$(BIN)/python -m pytest -m long --timeout 900
+test-long: setup   ## the long tests alone: searches over seeds, every byte changed; or ONLY=workflows
+	$(if $(ONLY),$(SUBJECTS),$(BIN)/python -m pytest) -m long --timeout 900
 
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
-	$(BIN)/python -m pytest -n0 tests/console
+	$(BIN)/python -m pytest -n0 -m '' tests/console
 
 test-http: setup   ## the HTTP API with curl, a browser, TypeScript and Schemathesis; needs curl, chromium and npm
-	$(BIN)/python -m pytest -n 2 --timeout 600 tests/http_clients
+	$(BIN)/python -m pytest -n 2 --timeout 600 -m '' tests/http_clients
 
 console-picture: setup   ## docs/console.png; needs chromium
 	$(BIN)/python -m tests.console.picture
 
 test-integrations: setup   ## each framework in an environment of its own, oldest and newest; ONLY=mcp, NEWEST=1 for today's
-	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both))
+	$(BIN)/python -m tests.integrations $(ONLY) --versions $(if $(NEWEST),today,$(or $(VERSIONS),both)) -- -m ''
 
 test-langgraph-suite: setup   ## LangGraph's own tests, from its source package, against the saver and the store
 	$(BIN)/python -m tests.integrations.langgraph.upstream
 
 test-deploy: setup   ## the files in deploy/; needs the programs that .ci/run installs
-	$(BIN)/python -m pytest tests/deploy
+	$(BIN)/python -m pytest -m '' tests/deploy
 
 test-image: setup   ## builds the container image and runs a node in it; needs root, Python 3.11, buildah and debootstrap
 	tests/image/download-inputs $(BIN)/python

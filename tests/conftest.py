@@ -9,6 +9,7 @@ import sys
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
+    "tests.plugins.collection",
     "tests.plugins.kinds",
     "tests.plugins.encrypted_databases",
     "tests.plugins.run_warnings",

@@ -1,7 +1,8 @@
-"""Keeps tests that need real nodes or root out of `make test`, and assigns tests to workers."""
+"""Decides which tests are quick, slow or long, and assigns tests to workers."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from pathlib import PurePosixPath
 
 import pytest
@@ -22,6 +23,8 @@ def is_smoke(test_id):
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` looks at the marks, and xdist at the groups
 def pytest_collection_modifyitems(items):
+    _keep_cases(items, "long")
+    _keep_cases(items, "slow")
     for item in items:
         if item.get_closest_marker("root"):
             item.add_marker(pytest.mark.slow)
@@ -32,3 +35,21 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
         if not is_smoke(item.nodeid):
             item.add_marker(pytest.mark.slow)
+
+
+def _keep_cases(items, name):
+    """Take a mark such as `slow(keep=2)` off two cases of its test: the first one, and others at even distances.
+
+    Cases that are slow or long for another reason stay so, and don't count.
+    """
+    tests = defaultdict(list)
+    for item in items:
+        marks = [mark for mark in item.iter_markers() if mark.name in (name, "long")]
+        if len(marks) == 1 and marks[0].name == name and "keep" in marks[0].kwargs:
+            if marks[0] not in item.own_markers:
+                raise pytest.UsageError(f"{item.nodeid}: Put `{name}(keep=...)` on a function, not on a file or class.")
+            tests[item.parent, item.originalname].append((item, marks[0]))
+    for cases in tests.values():
+        keep = min(cases[0][1].kwargs["keep"], len(cases))
+        for item, mark in (cases[at * len(cases) // keep] for at in range(keep)):
+            item.own_markers.remove(mark)

@@ -13,11 +13,12 @@ import pytest
 
 from tests.plugins.kinds import is_smoke
 
-CPU_S = 2.0
-ELAPSED_S = 10.0
-SMOKE_FACTOR = 5
+CPU_S = 0.75
+"""Three times what a quick test should take, because the first test that uses a module also pays for its import."""
+ELAPSED_S = 5.0
+SMOKE_FACTOR = 10
 """A smoke test starts real nodes, so its limits are this many times as high."""
-HYPOTHESIS_FACTOR = 2
+HYPOTHESIS_FACTOR = 4
 """The first property test in each worker also pays for the start of Hypothesis, which takes about two seconds."""
 
 _BEGAN = pytest.StashKey()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -32,7 +33,7 @@ def run_pytest(folder, files, *options, **variables):
     """Return the exit code, the output, and the tests that are recorded as having needed a second run."""
     shutil.copytree(TESTS / "plugins", folder / "tests" / "plugins", dirs_exist_ok=True)
     shutil.copy(TESTS / "conftest.py", folder / "tests")
-    (folder / "pytest.ini").write_text("[pytest]\nmarkers = slow\n")
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n  slow\n  long\n")
     for name, text in {"__init__.py": "", **files}.items():
         (folder / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / "tests" / name).write_text(text)
@@ -99,6 +100,29 @@ def test_of_the_tests_with_processes_only_the_smoke_set_is_quick(tmp_path):
     files = {"cluster/smoke/test_a.py": PASSES, "cluster/test_b.py": ALWAYS_FAILS, "unit/test_c.py": PASSES}
     code, output, _ = run_pytest(tmp_path, files, "-m", "not slow")
     assert code == 0 and "2 passed, 1 deselected" in output
+
+
+@pytest.mark.parametrize(
+    ("tier", "expected"),
+    [("not slow and not long", [1]), ("slow and not long", [4, 7]), ("long", [0, 2, 3, 5, 6, 8, 9])],
+)
+def test_a_mark_keeps_some_cases_in_the_tier_before_it(tmp_path, tier, expected):
+    tests = """
+import pytest
+
+@pytest.mark.slow(keep=1)
+@pytest.mark.long(keep=3)
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.long), *range(1, 10)])
+def test_it(seed): pass
+"""
+    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": tests}, "--collect-only", "-q", "-m", tier)
+    assert (code, re.findall(r"test_it\[(\d)]", output)) == (0, list(map(str, expected)))
+
+
+def test_only_a_function_can_keep_cases(tmp_path):
+    tests = f"import pytest\npytestmark = pytest.mark.slow(keep=1)\n{PASSES}"
+    code, output, _ = run_pytest(tmp_path, {"unit/test_a.py": tests})
+    assert code == pytest.ExitCode.USAGE_ERROR and "on a function" in output
 
 
 @pytest.mark.parametrize(("chosen", "used"), [("", "tcp"), ("stream", "grpc-stream"), ("old", "grpc")])

@@ -1,0 +1,21 @@
+"""Keeps the garbage collector away from the modules and tests that pytest collects.
+
+They live until the end of the run. Looking at them again and again takes a fifth of the time
+of the collection, and makes each later full pass of the collector slow.
+"""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
