@@ -222,12 +222,14 @@ def check_path(model: Model, a: QueriedMutation, b: QueriedMutation, answer: Fou
     assert a.place.position in model.knew[at]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_before_is_what_was_known(seed: int) -> None:
     model = check_history(History(seed, with_ends=False))
     assert not model.ended
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(8), 47, 50])
 def test_what_is_gone_leaves_gaps_and_no_wrong_answers(seed: int) -> None:
     check_history(History(seed, with_ends=True))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -35,6 +36,7 @@ def goes(policy: RetentionPolicy, ages: list[int], sizes: list[int], at: int) ->
     return bool(too_old or too_many or too_large)
 
 
+@pytest.mark.slow
 @given(logs(), POLICIES, HOLDS)
 def test_a_plan_removes_what_the_policy_lets_go_and_nothing_holds(
     log: tuple[int, list[int], list[int]], policy: RetentionPolicy, holds: list[Hold]

@@ -62,11 +62,13 @@ def _containers(value: JsonValue) -> set[int]:
     return set()
 
 
+@pytest.mark.slow
 @given(st.lists(st.text("~/01-aé", max_size=4), max_size=5))
 def test_pointers_round_trip(tokens: list[str]) -> None:
     assert parse_pointer(format_pointer(tuple(tokens))) == tuple(tokens)
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_canonical_json_round_trips(value: JsonValue) -> None:
     text = canonical_json(value)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,12 +14,14 @@ NUMBERS = st.integers(0, 2**63 - 1)
 HASHES = st.binary(max_size=40)
 
 
+@pytest.mark.slow
 @given(NUMBERS, st.text(), NUMBERS, HASHES, NUMBERS, NUMBERS)
 def test_sum_of_a_key(log: int, key: str, number: int, fingerprint: bytes, position: int, mutations: int) -> None:
     row = (log, key, number, fingerprint, position, mutations)
     assert key_sum(*row) == row_sum(*row)
 
 
+@pytest.mark.slow
 @given(st.tuples(NUMBERS, st.text(), st.text(), st.text(), NUMBERS), HASHES, st.tuples(NUMBERS, st.text(), NUMBERS))
 def test_sum_of_a_log(before: tuple[int, str, str, str, int], hash_: bytes, behind: tuple[int | str, ...]) -> None:
     assert log_sum(before, hash_, behind) == row_sum(*before, hash_, *behind)

@@ -222,6 +222,7 @@ def test_batches_and_crashes_change_nothing(history: list[Command], data: st.Dat
     check_replicas(history, data)
 
 
+@pytest.mark.slow
 def test_one_part_refused_leaves_no_trace(tmp_path: Path) -> None:
     """Neither in the rows nor in states at hand: one that was refused a part is as one that was never asked."""
     refused, never = Database.open(tmp_path / "refused.db"), Database.open(tmp_path / "never.db")

@@ -454,6 +454,7 @@ def _with_the_agents_all_goes(database: Database) -> None:
     verify(database._sql)
 
 
+@pytest.mark.slow
 def test_the_commands_are_of_some_use() -> None:
     """Fails when the dice no longer lead to what the property is about."""
     decided: set[type] = set()

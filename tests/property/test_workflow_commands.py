@@ -91,6 +91,7 @@ def check_queues(store):
         assert not (run.status.has_ended and (run.has_turn or run.ready_unix_ms))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 3))])
 def test_random_commands_keep_the_rules_on_all_replicas(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "RUNS_CANCELLED_AT_ONCE", 1)

@@ -52,6 +52,7 @@ def test_the_log_has_a_set_for_an_add_or_nothing():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_of_writers_that_add_at_once_the_first_wins_on_all_nodes_also_after_a_restart():
     async def scenario(cluster, client):
         agent = client.agent("a")
@@ -69,6 +70,7 @@ def test_of_writers_that_add_at_once_the_first_wins_on_all_nodes_also_after_a_re
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("path", ["", "/list/0", "/list/1", "/list/-", "/list/0/a", "/n/a", "/new/a", "/null", "/-"])
 def test_an_offline_client_adds_as_the_nodes_do(path):
     async def scenario(cluster, client):
@@ -107,6 +109,7 @@ async def by_step(client, operation):
 WAYS = [by_append, by_stream, by_transaction, by_step]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("write", WAYS)
 @pytest.mark.parametrize("has_schema", [False, True])
 def test_each_way_to_write_adds(write, has_schema):
@@ -143,6 +146,7 @@ def test_undo_takes_back_only_the_adds_that_had_an_effect():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_mutation_has_up_to_10_000_operations():
     async def scenario(cluster, client):
         agent, many = client.agent("a"), [ops.set(f"/{n}", n) for n in range(10_001)]
@@ -176,6 +180,7 @@ def test_bytes_come_back_from_states_events_checkpoints_and_steps():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_bytes_are_saved_merged_and_undone():
     async def scenario(cluster, client):
         agent = client.agent("a")

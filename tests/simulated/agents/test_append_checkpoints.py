@@ -150,6 +150,7 @@ def test_an_append_without_its_checkpoint_gets_it_by_a_retry(monkeypatch: pytest
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_failover_keeps_both() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -277,6 +277,7 @@ async def first(changes: AsyncGenerator[Changes, None]) -> Changes:
         return await anext(changes)
 
 
+@pytest.mark.slow
 def test_a_watch_of_what_was_read_survives_its_node() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as others, cluster.connect() as client:

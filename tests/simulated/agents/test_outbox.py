@@ -63,6 +63,7 @@ async def test_online_an_append_is_decided_before_it_returns(tmp_path: Path) -> 
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_cut_off_it_goes_on_and_comes_home_by_itself(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -81,6 +82,7 @@ async def test_cut_off_it_goes_on_and_comes_home_by_itself(tmp_path: Path) -> No
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_offline_by_choice_outlives_the_process(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         path = tmp_path / "a.outbox"
@@ -124,6 +126,7 @@ async def offline_and_interfered(client: Client, name: str, path: Path) -> tuple
     return agent, box
 
 
+@pytest.mark.slow
 async def test_where_others_wrote_it_goes_on_a_branch_or_is_rebased_or_refused(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -175,6 +178,7 @@ async def test_online_others_are_found_out_at_once(tmp_path: Path) -> None:
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_a_deleted_agent_takes_no_branch(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -190,6 +194,7 @@ async def test_a_deleted_agent_takes_no_branch(tmp_path: Path) -> None:
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_steps_and_events_are_no_interference(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=30.0) as client:
@@ -214,6 +219,7 @@ async def test_steps_and_events_are_no_interference(tmp_path: Path) -> None:
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_what_the_program_wrote_under_its_lease_is_no_interference_unless_in_the_same_place(
     tmp_path: Path,
 ) -> None:
@@ -239,6 +245,7 @@ async def test_what_the_program_wrote_under_its_lease_is_no_interference_unless_
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_what_left_the_state_as_it_was_is_no_interference(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=30.0) as client:
@@ -256,6 +263,7 @@ async def test_what_left_the_state_as_it_was_is_no_interference(tmp_path: Path) 
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["branch", "theirs"])
 async def test_killed_offline_under_a_lease_it_comes_home_under_the_next_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
@@ -300,6 +308,7 @@ async def test_killed_offline_under_a_lease_it_comes_home_under_the_next_one(
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["appended", "branch", "theirs"])
 @pytest.mark.parametrize("second", ["branch", "theirs"])
 async def test_a_restored_file_does_nothing_again(tmp_path: Path, first: str, second: str) -> None:
@@ -331,6 +340,7 @@ async def test_a_restored_file_does_nothing_again(tmp_path: Path, first: str, se
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes_beside", [False, True])
 async def test_a_restored_file_finds_its_entries_in_the_log_and_on_a_branch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, writes_beside: bool
@@ -381,6 +391,7 @@ async def test_a_restored_file_finds_its_entries_in_the_log_and_on_a_branch(
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_a_file_restored_from_the_middle_of_a_reconciliation_finds_its_branch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -415,6 +426,7 @@ async def test_a_file_restored_from_the_middle_of_a_reconciliation_finds_its_bra
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_where_it_left_is_gone_and_so_takes_no_branch(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=30.0) as client:
@@ -433,6 +445,7 @@ async def test_where_it_left_is_gone_and_so_takes_no_branch(tmp_path: Path) -> N
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [False, True])
 async def test_what_was_perhaps_decided_and_is_gone_is_not_done_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_first: bool
@@ -469,6 +482,7 @@ async def test_what_was_perhaps_decided_and_is_gone_is_not_done_again(
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_written_back_it_is_decided_behind_the_callers_back(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -483,6 +497,7 @@ async def test_written_back_it_is_decided_behind_the_callers_back(tmp_path: Path
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_who_may_not_go_offline_is_told(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -595,6 +610,7 @@ def numbers_of(value: object) -> list[int]:
     return [value] if isinstance(value, int) else []
 
 
+@pytest.mark.slow
 async def test_a_rebase_that_was_interrupted_under_a_lease_goes_on_under_the_next_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -645,6 +661,7 @@ async def test_a_rebase_that_was_interrupted_under_a_lease_goes_on_under_the_nex
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others_wrote", [False, True])
 async def test_a_restored_file_comes_online_by_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, others_wrote: bool
@@ -698,6 +715,7 @@ async def test_a_restored_entry_is_found_though_it_was_sent_together_with_a_late
     await asyncio.to_thread(run, scenario)
 
 
+@pytest.mark.slow
 async def test_it_comes_home_once_the_lease_of_another_process_has_ended(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=30.0) as client, cluster.connect(timeout_s=30.0) as other:

@@ -42,6 +42,7 @@ async def reconcile(agent: Agent, path: Path, how: OnInterference = "branch") ->
         return await box.reconcile(on_interference=how)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ["branch", "rebase", "refuse"])
 async def test_a_restored_file_finds_its_entries_while_another_holds_the_lease(
     tmp_path: Path, how: OnInterference
@@ -75,6 +76,7 @@ async def test_a_restored_file_finds_its_entries_behind_a_part_that_retention_re
     await simulated(scenario)
 
 
+@pytest.mark.slow
 async def test_each_reconciliation_at_one_seq_gets_a_branch(tmp_path: Path) -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         path, copy = tmp_path / "a.outbox", tmp_path / "copy"

@@ -72,6 +72,7 @@ def as_released(path: Path) -> None:
             db.execute("UPDATE entries SET mutations = ?, sum = ? WHERE number = ?", (row[1], total, number))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", ["declares its version", "declares none", "released version"])
 @pytest.mark.parametrize("migrated_meanwhile", [False, True])
 def test_entries_are_brought_to_the_new_version(tmp_path: Path, writer: str, *, migrated_meanwhile: bool) -> None:
@@ -95,6 +96,7 @@ def test_entries_are_brought_to_the_new_version(tmp_path: Path, writer: str, *, 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_without_a_node_the_state_is_shown_in_the_new_version_and_comes_home_later(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 
@@ -120,6 +122,7 @@ def test_without_a_node_the_state_is_shown_in_the_new_version_and_comes_home_lat
     run(scenario)
 
 
+@pytest.mark.slow
 def test_without_the_upcaster_the_entries_stay_and_its_name_is_told(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 
@@ -139,6 +142,7 @@ def test_without_the_upcaster_the_entries_stay_and_its_name_is_told(tmp_path: Pa
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_program_without_upcasters_is_refused_where_others_migrated_the_state(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 
@@ -154,6 +158,7 @@ def test_a_program_without_upcasters_is_refused_where_others_migrated_the_state(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_where_others_wrote_the_entries_are_merged_in_the_new_version(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 
@@ -169,6 +174,7 @@ def test_where_others_wrote_the_entries_are_merged_in_the_new_version(tmp_path: 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_on_a_branch_they_have_the_new_version_too(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 
@@ -185,6 +191,7 @@ def test_on_a_branch_they_have_the_new_version_too(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_increment_stays_one_where_nothing_is_converted(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 
@@ -221,6 +228,7 @@ def test_an_event_keeps_the_version_that_its_program_had(tmp_path: Path) -> None
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_released_file_whose_past_is_gone_is_refused_and_not_guessed(tmp_path: Path) -> None:
     path = tmp_path / "robot.outbox"
 

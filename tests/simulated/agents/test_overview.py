@@ -61,6 +61,7 @@ def mutations(request, monkeypatch):
     return 1 if request.param == "short" else 150
 
 
+@pytest.mark.slow
 def test_how_a_program_has_ended(mutations):
     async def scenario(cluster, client):
         names = ["done", "expired", "failed", "finished", "plain", "raised", "unknown"]
@@ -181,6 +182,7 @@ def test_pages_and_prefixes():
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap_events", [5, 1000])
 def test_counting_in_batches_follows_the_changes_in_between(monkeypatch, gap_events):
     for name, value in {"BATCH_AGENTS": 2, "BATCH_EVENTS": 2, "BATCHES": 2, "GAP_EVENTS": gap_events}.items():

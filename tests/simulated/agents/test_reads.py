@@ -253,6 +253,7 @@ class TestWithAnyNode:
         run(scenario)
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize(
     ("call", "field"),
     [
@@ -313,6 +314,7 @@ def test_a_long_listing_lets_writes_pass_and_leaves_out_what_they_delete(monkeyp
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_answers_only_what_its_consistency_allows():
     reads = [
         lambda client: asyncio.gather(*(client.agent("a").read(path="/n") for _ in range(3))),
@@ -341,6 +343,7 @@ def test_a_node_that_is_cut_off_answers_only_what_its_consistency_allows():
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_reads_continue_at_an_older_node_when_theirs_is_killed(monkeypatch):
     monkeypatch.setattr("tallystick_node.core.limits.PAGE_BYTES", 300)
     monkeypatch.setattr("tallystick_node.storage.limits.CHECKPOINTS_EXAMINED", 2)

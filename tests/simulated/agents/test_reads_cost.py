@@ -45,6 +45,7 @@ def page_sizes(monkeypatch):
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, -1], ids=["ascending", "descending"])
 def test_600_points_of_a_growing_state_cost_one_replay(step, replayed, page_sizes):
     async def scenario(cluster, client):
@@ -59,6 +60,7 @@ def test_600_points_of_a_growing_state_cost_one_replay(step, replayed, page_size
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, -1], ids=["ascending", "descending"])
 def test_points_of_a_long_log_start_at_snapshots(step, replayed):
     async def scenario(_cluster, client):
@@ -72,6 +74,7 @@ def test_points_of_a_long_log_start_at_snapshots(step, replayed):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_page_ends_at_the_limit_of_work_and_memory_stays_bounded(monkeypatch, page_sizes):
     monkeypatch.setattr("tallystick_node.storage.limits.REPLAY_BYTES", 20_000)
     monkeypatch.setattr("tallystick_node.storage.limits.PAGE_WORK_BYTES", 50_000)
@@ -109,6 +112,7 @@ def test_a_part_of_the_head_needs_neither_the_whole_state_nor_the_last_mutation(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_newest_checkpoint_is_one_call_with_few_rows(monkeypatch):
     monkeypatch.setattr("tallystick_node.storage.limits.CHECKPOINTS_EXAMINED", 50)
     calls, rows = counted_calls(monkeypatch), recorded(monkeypatch, checkpoint_search, "checkpoint_of")

@@ -70,6 +70,7 @@ def test_a_range_has_what_happened_in_it(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_branch_has_its_parents_history_up_to_the_fork():
     async def scenario(_cluster, client):
         agent = client.agent("a")
@@ -112,6 +113,7 @@ def test_open_steps_are_limited_and_have_no_later_attempt(monkeypatch):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_too_many_are_spread_over_the_range_and_marked(monkeypatch):
     async def scenario(_cluster, client):
         agent = client.agent("a")

@@ -8,6 +8,8 @@ import pytest
 from tallystick import Revision, ops
 from tallystick_node.sim.cluster import SimCluster
 
+pytestmark = pytest.mark.slow
+
 MOVES_WITHIN_S = 8
 
 

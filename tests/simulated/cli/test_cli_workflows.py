@@ -118,6 +118,7 @@ async def test_a_run_is_started_with_arguments_and_shown(cluster, client, says):
     assert json.loads((await says(cluster, "agent", "show", "ann", "--json")).out)["state"] == {}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_runs_are_listed_with_the_reason_why_they_do_not_run(cluster, client, says):
     await says(cluster, "run", "start", "a/1", "listen", "--id", "first")

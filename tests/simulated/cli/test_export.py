@@ -103,6 +103,7 @@ def test_it_holds_the_log_and_its_checkpoints_and_who_signed(exported: list[byte
     assert verified(exported) == PUBLIC
 
 
+@pytest.mark.slow
 def test_no_byte_can_be_changed_unseen(exported: list[bytes]) -> None:
     whole = b"".join(exported)
     for at in range(len(whole)):

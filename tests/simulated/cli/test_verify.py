@@ -12,6 +12,8 @@ from tallystick.testing import SimCluster
 from tallystick_node.cli.connection import Connection
 from tallystick_node.cli.verify import verified
 
+pytestmark = pytest.mark.slow
+
 
 class Simulated:
     """A `Connection` to a simulated cluster."""

@@ -26,6 +26,7 @@ def cluster() -> Iterator[SimCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_programs_add_roots_at_once_beside_an_older_one(cluster: SimCluster, caplog: pytest.LogCaptureFixture) -> None:
     async def newer(node_id: str) -> None:
         wanted = schema(**{node_id: "counter"})
@@ -46,6 +47,7 @@ def test_programs_add_roots_at_once_beside_an_older_one(cluster: SimCluster, cap
     assert "keeps its schema" not in caplog.text
 
 
+@pytest.mark.slow
 def test_new_roots_can_be_used_offline(cluster: SimCluster, tmp_path: Path) -> None:
     async def scenario(_: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -65,6 +67,7 @@ def test_new_roots_can_be_used_offline(cluster: SimCluster, tmp_path: Path) -> N
     cluster.run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("root", "kind"), [("notes", "list"), ("used", "list"), ("new", "no kind")])
 def test_a_contradiction_is_logged(cluster: SimCluster, caplog: pytest.LogCaptureFixture, root: str, kind: str) -> None:
     async def scenario(_: SimCluster) -> None:
@@ -90,6 +93,7 @@ def test_nothing_is_added_before_all_nodes_are_upgraded(cluster: SimCluster, mon
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_behind_refuses_no_edit_of_a_new_root(cluster: SimCluster) -> None:
     async def scenario(_: SimCluster) -> None:
         leader = await cluster.wait_for_leader()

@@ -52,6 +52,7 @@ async def equal(cluster: SimCluster, wanted: dict[str, JSON]) -> None:
         await cluster.sleep(0.1)
 
 
+@pytest.mark.slow
 def test_edits_on_both_sides_of_a_partition_meet() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with at(cluster, "a") as one, at(cluster, "b") as other:
@@ -72,6 +73,7 @@ def test_edits_on_both_sides_of_a_partition_meet() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_store", [False, True])
 def test_a_context_that_was_deleted_is_not_opened_at_a_node_that_does_not_know(
     tmp_path: Path, *, has_store: bool
@@ -150,6 +152,7 @@ def test_an_open_context_goes_on_at_a_node_that_is_behind() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_what_one_disk_has_survives_a_power_cut_of_all(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -197,6 +200,7 @@ def delete_apart(seed: int, digests_apart: int) -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_partition_that_only_deletes_is_noticed(seed: int) -> None:
     delete_apart(seed, digests_apart=2)
@@ -214,6 +218,7 @@ def test_a_digest_without_what_is_deleted_notices_none_of_it(monkeypatch: pytest
         delete_apart(0, digests_apart=1)
 
 
+@pytest.mark.slow
 def test_documents_of_an_old_disk_do_no_harm() -> None:
     async def scenario(cluster: SimCluster) -> None:
         folder = cluster.nodes["c"].config.data_folder / DOCUMENTS_NAME
@@ -246,6 +251,7 @@ def test_documents_of_an_old_disk_do_no_harm() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_worker_dies_alone_and_another_takes_its_place() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with at(cluster, "a") as context:
@@ -346,6 +352,7 @@ def test_the_judge_sees(content: dict[str, JSON], complaint: str) -> None:
     assert re.search(complaint, found[0]) if complaint else not found, found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_made_again", [False, True])
 def test_the_local_copy_of_a_deleted_context_is_named(tmp_path: Path, *, is_made_again: bool) -> None:
     store = tmp_path / "plan.db"
@@ -368,6 +375,7 @@ def test_the_local_copy_of_a_deleted_context_is_named(tmp_path: Path, *, is_made
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_restore_keeps_what_is_set_and_counted_meanwhile() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(nodes=["a"], place="a") as client, client.context("plan") as plan:

@@ -67,6 +67,7 @@ def test_a_branch_shares_the_past_and_goes_its_own_way() -> None:
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("at", "seq"), [(None, 3), (0, 0), (1, 1), ("two", 2), (datetime(2200, 1, 1, tzinfo=UTC), 3)])
 def test_where_a_branch_may_begin(at: int | str | datetime | None, seq: int) -> None:
     async def scenario(client: Client, agent: Agent) -> None:
@@ -76,6 +77,7 @@ def test_where_a_branch_may_begin(at: int | str | datetime | None, seq: int) -> 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_branch_may_begin_where_the_last_turn_ended() -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         async with agent.turn():
@@ -285,6 +287,7 @@ def test_requests_that_break_a_rule() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_branches_are_listed_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tallystick.branches.PAGE", 2)
 

@@ -96,6 +96,7 @@ def test_what_began_before_the_window_is_not_taken_back_by_half(monkeypatch: pyt
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_many_undos_lead_on_to_what_was_before_them(monkeypatch: pytest.MonkeyPatch) -> None:
     """An undo whose change lies further back than what was looked at is no change to be taken back in turn."""
     monkeypatch.setattr(history_module, "UNDO_WINDOW", 4)
@@ -120,6 +121,7 @@ def test_many_undos_lead_on_to_what_was_before_them(monkeypatch: pytest.MonkeyPa
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_what_was_appended_at_once_is_undone_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

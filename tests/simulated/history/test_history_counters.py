@@ -13,6 +13,7 @@ async def state_of(agent: Agent) -> JSON:
     return (await agent.read()).state
 
 
+@pytest.mark.slow
 def test_each_increment_counts_once_whichever_way_it_comes() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

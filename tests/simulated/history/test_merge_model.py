@@ -159,6 +159,7 @@ def test_each_branch_has_the_changes_that_it_merged(seed: int, undoes: bool) -> 
         cluster.run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("earlier", ["undone", "set"])
 @pytest.mark.parametrize("by", [1, 5])
 def test_increments_count_once_after_branches_were_merged_into_each_other(earlier: str, by: int) -> None:

@@ -92,6 +92,7 @@ def test_equal_changes_are_recorded_as_merged() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("way", ["undo", "revert", "range", "rollback"])
 def test_a_merge_that_was_taken_back_can_be_made_again(way: str) -> None:
     async def scenario(client: Client) -> None:
@@ -209,6 +210,7 @@ def test_a_conflict_between_the_common_points_stays_one() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_preview_writes_nothing() -> None:
     async def scenario(client: Client) -> None:
         main, draft = await begin(client, {"n": 1})
@@ -253,6 +255,7 @@ def test_retention_keeps_the_states_from_which_merges_begin() -> None:
     simulated(scenario, retention_every_s=1e6)
 
 
+@pytest.mark.slow
 def test_a_branch_that_was_deleted_and_begun_again_is_another_one() -> None:
     async def scenario(client: Client) -> None:
         main, draft = await begin(client, {})
@@ -346,6 +349,7 @@ def test_a_number_that_was_set_on_a_branch_is_not_added_up() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_number_that_was_set_before_the_last_merge_is_added_up() -> None:
     async def scenario(client: Client) -> None:
         main, draft = await begin(client, {"n": 0})

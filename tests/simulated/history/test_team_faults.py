@@ -105,6 +105,7 @@ def test_branches_that_start_inside_a_transaction_are_found(monkeypatch: pytest.
     assert any("on branches at" in complaint for complaint in complaints)
 
 
+@pytest.mark.slow
 def test_a_cut_that_is_not_of_one_moment_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     member = cuts._member
 

@@ -280,6 +280,7 @@ def test_all_go_back_at_once() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_what_is_too_much_for_one_transaction_is_told_to_fork() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -298,6 +299,7 @@ def test_what_is_too_much_for_one_transaction_is_told_to_fork() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_more_agents_than_a_page_holds() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

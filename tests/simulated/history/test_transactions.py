@@ -144,6 +144,7 @@ def test_a_retry_after_an_upgrade_of_the_cluster_has_no_effect(monkeypatch: pyte
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_fork_through_a_node_that_is_behind_has_all_of_a_transaction() -> None:
     async def scenario(cluster: SimCluster) -> None:
         leader = await cluster.wait_for_leader()

@@ -21,6 +21,7 @@ def left(cluster, name="clients"):
     return cluster._fail_next._plans[name].left
 
 
+@pytest.mark.slow(keep=1)
 @both_ways
 @pytest.mark.parametrize("transport", Transport)
 def test_requests_fail_before_or_after_their_effect(transport, after_effect):

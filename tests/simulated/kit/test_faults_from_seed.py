@@ -34,6 +34,7 @@ def harm(cluster):
     return [name for name, is_so in found.items() if is_so]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "effect"),
     [
@@ -108,6 +109,7 @@ def test_nodes_that_the_test_killed_stay_down():
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_two_blocks_at_once_end_healed(nodes):
     async def scenario(cluster):

@@ -123,6 +123,7 @@ def test_shrinking_keeps_the_kind_of_failure():
     assert "seed=0, cluster=cluster)" in str(found)
 
 
+@pytest.mark.slow
 def test_a_fault_that_only_delays_the_agent_is_replaced_by_the_one_that_hurts():
     async def scenario(cluster):
         plan = [Fault("pause", "a", at_s=0.05, for_s=1), Fault("jump_clock", "a", 60, at_s=0.5)]
@@ -134,6 +135,7 @@ def test_a_fault_that_only_delays_the_agent_is_replaced_by_the_one_that_hurts():
     assert found_in(scenario, 1, cluster=ONE_NODE).faults == [Fault("jump_clock", "a", 60, at_s=0.05)]
 
 
+@pytest.mark.slow
 def test_shrinking_has_a_limit_and_only_the_last_run_logs():
     logs = []
 
@@ -145,6 +147,7 @@ def test_shrinking_has_a_limit_and_only_the_last_run_logs():
     assert logs == [False] * 4 + [True]
 
 
+@pytest.mark.slow
 def test_shrinking_has_a_time_limit_and_prints_its_progress(monkeypatch, capsys):
     monkeypatch.setattr("tallystick.testing.fault_search.PROGRESS_S", 0)
     assert len(found_in(has_two_bugs, 1, cluster=ONE_NODE, shrink_runs=2).faults) == 8
@@ -168,6 +171,7 @@ async def never_ends(cluster):
         await cluster.sleep(1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "name"),
     [(fails_by_pytest, "Failed"), (fails_before_the_block, "KeyError"), (never_ends, "TimeoutError")],
@@ -213,6 +217,7 @@ def test_a_skip_ends_the_search():
         find(scenario, cluster=ONE_NODE)
 
 
+@pytest.mark.slow
 def test_hypothesis_finds_a_planted_bug():
     @settings(deadline=None, derandomize=True, database=None, phases=[Phase.generate], report_multiple_bugs=False)
     @given(fault_lists(["a"], kinds=["cut"], seconds=0.6, max_draws=2))
@@ -237,6 +242,7 @@ def test_a_run_with_faults_repeats_itself():
     assert check_repeatable(books_once, 3) == expected
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("value", [random.random, time.time, lambda: uuid.uuid4().hex, itertools.count().__next__])
 def test_runs_part_at_the_message_that_differs(value):
     steps = []

@@ -94,6 +94,7 @@ def test_a_lease_expires_at_the_same_time_and_nodes_recover_alike(fault):
     compare(scenario)
 
 
+@pytest.mark.slow
 def test_timers_timeouts_and_renewals_keep_their_times():
     async def scenario(cluster):
         times = []
@@ -116,6 +117,7 @@ def test_timers_timeouts_and_renewals_keep_their_times():
     assert len(times) == 3
 
 
+@pytest.mark.slow
 def test_a_node_without_a_leader_knows_how_long_it_has_had_none():
     async def scenario(cluster):
         cluster.kill("b", "c")
@@ -153,6 +155,7 @@ async def removal_by_age(cluster, age_s):
     return facts, times
 
 
+@pytest.mark.slow
 def test_removal_by_age_runs_at_the_same_times():
     scenario = functools.partial(removal_by_age, age_s=50)
     facts, _ = compare(scenario, nodes=1, retention_every_s=7.0, payload_grace_s=100.0)
@@ -231,6 +234,7 @@ UNSTEADY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", UNSTEADY)
 def test_nothing_is_skipped_under_a_fault_that_needs_each_step(fault):
     async def scenario(cluster):
@@ -249,6 +253,7 @@ def test_looking_for_an_idle_stretch_leaves_the_trace_alone():
     assert run(scenario) == run(scenario, skip_idle=False)
 
 
+@pytest.mark.slow
 def test_the_presence_of_a_client_whose_node_died_ends_at_the_same_time():
     async def scenario(cluster):
         async with cluster.connect() as client, client.context("plan") as plan:
@@ -270,6 +275,7 @@ def test_the_presence_of_a_client_whose_node_died_ends_at_the_same_time():
     assert compare(scenario, nodes=1, contexts=True)[0] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heal_after_s", [None, 45])
 def test_a_holder_that_is_cut_off_loses_or_keeps_its_lease_as_without_skipping(heal_after_s):
     async def scenario(cluster):
@@ -285,6 +291,7 @@ def test_a_holder_that_is_cut_off_loses_or_keeps_its_lease_as_without_skipping(h
     assert compare(scenario, nodes=1, within_s=0.1)[0] == (heal_after_s is None)
 
 
+@pytest.mark.slow
 def test_the_lease_of_a_holder_that_is_cut_off_expires_with_little_simulated_time():
     async def scenario(cluster):
         async with cluster.connect(name="holder") as holder, cluster.connect() as other:
@@ -304,6 +311,7 @@ def test_the_lease_of_a_holder_that_is_cut_off_expires_with_little_simulated_tim
         assert cluster.run(scenario) - sum(skipped_s) < 60
 
 
+@pytest.mark.slow
 def test_a_holder_learns_of_its_loss_on_time_while_no_node_counts_the_lease():
     async def scenario(cluster):
         async with cluster.connect() as holder, holder.agent("w").lease(ttl_s=60) as lease:

@@ -33,6 +33,7 @@ def faults_of(cluster):
     return [text for _, text in cluster.timeline._faults]
 
 
+@pytest.mark.slow
 def test_awaiting_a_fault_changes_nothing():
     def faults(cluster):
         yield cluster.partition(["a"])
@@ -64,6 +65,7 @@ def test_awaiting_a_fault_changes_nothing():
     assert simulate(awaited) == simulate(not_awaited)
 
 
+@pytest.mark.slow
 def test_a_named_client_is_cut_off_alone_and_with_all_clients():
     async def scenario(cluster):
         booker, payer, plain = cluster.connect(name="booker"), cluster.connect(name="payer"), cluster.connect()
@@ -85,6 +87,7 @@ def test_a_named_client_is_cut_off_alone_and_with_all_clients():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_later_client_gets_the_faults_of_its_place():
     async def scenario(cluster):
         cluster.delay("clients", "b", 1.0, 1.0)
@@ -101,6 +104,7 @@ def test_a_later_client_gets_the_faults_of_its_place():
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["", "beside"])
 def test_a_placed_client_is_on_the_side_of_its_node_and_outlives_it(name):
     async def scenario(cluster):
@@ -147,6 +151,7 @@ def test_the_end_of_a_block_mends_only_its_own_cuts():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_lost_messages_break_connections_and_no_append_is_lost_or_doubled():
     async def scenario(cluster):
         agent = cluster.connect().agent("x")
@@ -161,6 +166,7 @@ def test_lost_messages_break_connections_and_no_append_is_lost_or_doubled():
     assert simulate(scenario) == simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_loss_has_a_direction_and_an_end():
     async def scenario(cluster):
         agent, other = cluster.connect(name="booker", timeout_s=1).agent("x"), cluster.connect().agent("x")
@@ -174,6 +180,7 @@ def test_a_loss_has_a_direction_and_an_end():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_takes_the_leader_last_and_waits_for_each_node():
     async def scenario(cluster):
         agent = cluster.connect().agent("x")
@@ -197,6 +204,7 @@ def test_a_rolling_restart_takes_the_leader_last_and_waits_for_each_node():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_passes_over_nodes_that_are_down_or_no_members():
     async def scenario(cluster):
         down = cluster.others(await cluster.wait_for_leader())[0]
@@ -247,6 +255,7 @@ def test_now_is_the_time_that_nodes_store():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_a_failed_run_shows_the_seed_the_faults_and_the_logs(caplog):
     async def scenario(cluster):
         cluster.partition([await cluster.wait_for_leader()])

@@ -34,6 +34,7 @@ def recorded(scenario, **arguments):
     return history
 
 
+@pytest.mark.slow
 def test_concurrent_tasks_under_faults_are_separate_processes(tmp_path):
     async def count(client):
         agent = client.agent("counter")

@@ -14,6 +14,7 @@ from tallystick_node.storage.errors import DiskFullError
 from tests.seeds.seed import Plan, SeedPassed, run_seed
 
 
+@pytest.mark.slow
 def test_an_agent_goes_on_across_a_partition() -> None:
     async def scenario(cluster: SimCluster) -> int:
         async with cluster.connect(namespace="demo") as client:
@@ -74,6 +75,7 @@ def test_a_full_disk_is_logged_once_and_so_is_its_end(caplog: pytest.LogCaptureF
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_every_fault_can_be_done_and_undone() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
@@ -186,6 +188,7 @@ def test_a_node_whose_clock_is_before_1970_accepts_writes_and_raises_an_alarm():
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_start_without_names_starts_the_nodes_that_are_down() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await cluster.start()

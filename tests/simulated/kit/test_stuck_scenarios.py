@@ -34,6 +34,7 @@ async def stuck(_cluster=None):
         await never_answered()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "seconds"), [({}, 3600), ({"within_s": 2}, 2), ({"within_s": 1e6}, 1_000_000)])
 def test_a_scenario_that_waits_for_ever_says_where(limit, seconds):
     with SimCluster(seed=1) as cluster:

@@ -46,6 +46,7 @@ async def hold_back(cluster):
     return follower
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [None, rules(ANN)], ids=["no rules", "a grant"])
 def test_a_node_that_is_behind_commits_no_write_that_the_new_rules_refuse(before):
     async def scenario(cluster, admin):
@@ -62,6 +63,7 @@ def test_a_node_that_is_behind_commits_no_write_that_the_new_rules_refuse(before
     play(scenario, nodes=3, identity="admin")
 
 
+@pytest.mark.slow
 def test_a_write_that_the_new_rules_allow_too_is_committed_once_without_an_error():
     async def scenario(cluster, admin):
         await replace(admin, rules(ANN))
@@ -85,6 +87,7 @@ async def once(client, method, request):
         raise attempt.failure.error from None
 
 
+@pytest.mark.slow
 def test_a_node_gives_up_a_write_after_its_limit_of_attempts(monkeypatch):
     monkeypatch.setattr(replicated_log, "RECHECKS", 1)
 
@@ -110,6 +113,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS)
 def test_a_node_that_is_behind_catches_up_before_work_that_is_no_command(call):
     async def scenario(cluster, admin):
@@ -125,6 +129,7 @@ def test_a_node_that_is_behind_catches_up_before_work_that_is_no_command(call):
     play(scenario, nodes=3, identity="admin")
 
 
+@pytest.mark.slow
 def test_a_session_read_follows_the_rules_of_the_position_that_it_waits_for():
     async def scenario(cluster, admin):
         await replace(admin, rules(ANN))
@@ -188,6 +193,7 @@ def test_a_repeated_change_gets_its_first_result_and_does_not_undo_a_later_one()
     play(scenario, identity="admin")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("document", "said"),
     [
@@ -242,6 +248,7 @@ def test_a_compaction_whose_caller_loses_its_right_leaves_the_context_writable(m
     play(scenario, identity="admin", contexts=True)
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_has_the_rules_without_tokens_on_all_nodes():
     tokens = {"0000000a": {"name": "ann", "sha256": "a" * 64}}
 
@@ -263,6 +270,7 @@ def test_a_restored_cluster_has_the_rules_without_tokens_on_all_nodes():
         cluster.run(look)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("in_stream", [False, True])
 def test_a_committed_write_whose_answer_is_lost_is_not_reported_as_refused(in_stream):
     async def scenario(cluster, _):
@@ -289,6 +297,7 @@ def test_a_committed_write_whose_answer_is_lost_is_not_reported_as_refused(in_st
     play(scenario, identity="admin")
 
 
+@pytest.mark.slow
 def test_the_right_to_send_is_refused_until_all_nodes_know_it(monkeypatch):
     with_send = rules({"to": ["webhook"], "may": ["send"], "namespace": "demo"})
 

@@ -38,6 +38,7 @@ def copies(cluster: SimCluster, node_id: str) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_edits_that_only_other_nodes_have_are_in_a_backup() -> None:
     async def take(cluster: SimCluster) -> Saved:
         editor, other = cluster.others(await cluster.wait_for_leader())
@@ -62,6 +63,7 @@ def test_edits_that_only_other_nodes_have_are_in_a_backup() -> None:
         cluster.run(look)
 
 
+@pytest.mark.slow
 def test_a_node_makes_one_backup_at_a_time_and_keeps_nothing_of_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(nodes=["a"], timeout_s=2.0) as client:
@@ -85,6 +87,7 @@ async def saved_within(client: Client, timeout_s: float) -> None:
         await anext(parts)
 
 
+@pytest.mark.slow
 def test_a_reader_that_stands_loses_its_backup() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(nodes=["a"]) as client, cluster.connect(nodes=["a"]) as other:

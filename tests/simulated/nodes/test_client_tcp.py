@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tallystick import Consistency, ops
 from tallystick_node.sim.cluster import SimCluster
 from tallystick_node.sim.network import CLIENTS
@@ -11,6 +13,7 @@ from tallystick_node.sim.network import CLIENTS
 APPENDS = 120
 
 
+@pytest.mark.slow
 def test_connections_that_break_one_by_one_lose_and_double_nothing() -> None:
     async def break_some(cluster: SimCluster) -> None:
         while True:
@@ -33,6 +36,7 @@ def test_connections_that_break_one_by_one_lose_and_double_nothing() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_uses_tcp_where_the_node_offers_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tallystick import ops
 from tallystick.testing import SimCluster
 
@@ -15,6 +17,7 @@ async def count_up(cluster: SimCluster) -> None:
         await cluster.wait_equal()
 
 
+@pytest.mark.slow
 def test_idle_nodes_commit_and_sync_all_that_they_applied() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await count_up(cluster)
@@ -27,6 +30,7 @@ def test_idle_nodes_commit_and_sync_all_that_they_applied() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_killed_nodes_have_all_that_was_acknowledged() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await count_up(cluster)

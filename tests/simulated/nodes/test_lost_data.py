@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tallystick import ops
 from tallystick.testing import SimCluster
 from tallystick.testing.wait import eventually
@@ -12,6 +14,7 @@ async def alarms(cluster: SimCluster) -> dict[str, tuple[str, ...]]:
     return {status.node_id: status.alarms for status in await cluster.statuses()}
 
 
+@pytest.mark.slow
 def test_an_older_copy_of_a_disk_is_refused_until_its_node_is_replaced() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=60.0) as client:
@@ -45,6 +48,7 @@ def test_an_older_copy_of_a_disk_is_refused_until_its_node_is_replaced() -> None
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_of_two_nodes_one_returns_on_an_empty_disk_by_itself() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(timeout_s=60.0) as client:

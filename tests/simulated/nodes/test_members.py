@@ -49,6 +49,7 @@ def test_a_member_is_added_removed_and_joins_again_under_its_old_name() -> None:
             cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_repeated_change_has_no_second_effect() -> None:
     """So a caller may repeat a change after `Undecided`, without an idempotency key."""
 
@@ -90,6 +91,7 @@ def test_a_new_node_has_a_new_name() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_members_are_listed_though_a_node_has_no_leader() -> None:
     """Whichever node the client asks first."""
 
@@ -104,6 +106,7 @@ def test_members_are_listed_though_a_node_has_no_leader() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_removed_node_stops_though_the_others_have_restarted_and_forgotten_it() -> None:
     """It has its removal in its log, but never learns of the commit. Watches on it would wait for ever."""
 

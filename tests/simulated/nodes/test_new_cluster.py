@@ -37,6 +37,7 @@ def is_newest(command: Command) -> bool:
     return isinstance(command, Append) and command.checkpoint is not None
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("request_", [transact, append, step])
 def test_the_first_request_uses_the_newest_version(

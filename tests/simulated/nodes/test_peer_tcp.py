@@ -35,6 +35,7 @@ async def _break_some(cluster: SimCluster) -> None:
             cluster.rng.choice(connections).break_off("the test breaks it")
 
 
+@pytest.mark.slow
 def test_connections_that_break_one_by_one_lose_and_double_nothing() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(namespace="demo") as client:

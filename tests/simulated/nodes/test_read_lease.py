@@ -18,6 +18,7 @@ def _rounds(cluster: SimCluster, node_id: str) -> int:
     return cluster.nodes[node_id]._node._parts.replica.raft.round
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_lease", [True, False])
 def test_only_reads_renew_the_lease_and_it_ends_without_a_majority(read_lease) -> None:
     async def scenario(cluster: SimCluster) -> None:

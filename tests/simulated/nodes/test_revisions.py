@@ -43,6 +43,7 @@ def test_a_watch_from_a_revision_of_another_history_is_refused() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_revision_that_a_node_lacks_is_waited_for() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -18,6 +18,7 @@ async def refuses(cluster: SimCluster, node_id: str) -> None:
             assert refused.value.reason is Reason.BEHIND, consistency
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_state_answers_no_read() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(nodes=["a", "c"]) as client:
@@ -41,6 +42,7 @@ def test_a_node_that_lost_its_state_answers_no_read() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_differs_from_a_majority_answers_no_read(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

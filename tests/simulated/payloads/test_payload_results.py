@@ -47,6 +47,7 @@ async def references(client: Client) -> dict[int, int]:
     return {info.size_bytes: info.references async for info in client.payloads.list()}
 
 
+@pytest.mark.slow
 def test_a_payload_is_named_in_what_an_agent_stores_and_got_by_that(tmp_path: Path) -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         ref = await client.payloads.put(CONTENT)
@@ -91,6 +92,7 @@ def test_a_saved_state_that_names_another_payload_refers_to_that() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_large_result_goes_by_reference_and_comes_back_whole() -> None:
     async def scenario(client: Client, agent: Agent) -> None:
         calls: list[int] = []

@@ -31,6 +31,7 @@ async def is_there(client: Client, ref: PayloadRef) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_what_is_still_named_stays_and_the_rest_is_collected(is_pinned: bool) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -82,6 +82,7 @@ def test_it_is_got_from_any_byte_on_in_parts() -> None:
     run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_what_an_agent_names_must_be_there() -> None:
     async def scenario(_: SimCluster, client: Client) -> None:
         calls, agent = PayloadCalls(client), client.agent("a")
@@ -110,6 +111,7 @@ def test_what_an_agent_names_must_be_there() -> None:
     run(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_what_nothing_names_is_collected_and_nothing_else() -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         calls, agent = PayloadCalls(client), client.agent("a")

@@ -16,6 +16,7 @@ async def create(client, *agents):
         await client.agent(name).append(ops.set("/name", name))
 
 
+@pytest.mark.slow
 def test_a_transaction_appends_checks_and_deletes():
     async def scenario(_, client):
         await create(client, "index", "one", "s/1", "s/2", "s0", "seen")
@@ -37,6 +38,7 @@ def test_a_transaction_appends_checks_and_deletes():
     play(scenario, nodes=3)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("spoil", "reason", "agent"),
     [
@@ -169,6 +171,7 @@ def test_data_and_payloads_go():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_an_agent_of_the_same_name_runs_its_steps_again_with_other_effect_keys():
     async def scenario(_, client):
         agent, keys = client.agent("a"), []

@@ -29,6 +29,7 @@ async def with_checkpoints(client, *names):
     return agent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_no_call_shows_it(restarts):
     async def scenario(cluster, client):

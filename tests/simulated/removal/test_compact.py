@@ -43,6 +43,7 @@ def small_parts(monkeypatch):
         monkeypatch.setattr(module, "PART_MUTATIONS", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_parts")
 def test_the_state_at_the_seq_becomes_the_oldest():
     async def scenario(_, client):
@@ -87,6 +88,7 @@ def test_a_text_that_the_newest_mutation_replaced_is_in_no_row(deletes_checkpoin
     play(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_leftovers_of_a_policy_are_removed():
     async def scenario(cluster, client):
         agent, file = client.agent("a"), await client.payloads.put(b"file")
@@ -108,6 +110,7 @@ def test_leftovers_of_a_policy_are_removed():
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_log_without_mutations_works(restarts):
     async def scenario(cluster, client):
@@ -138,6 +141,7 @@ def test_a_log_without_mutations_works(restarts):
     play(scenario)
 
 
+@pytest.mark.slow
 def test_nodes_agree_on_a_read_of_the_removed_newest_mutation_whatever_they_have_in_memory():
     async def scenario(cluster, client):
         agent = await counted(client, 2)
@@ -172,6 +176,7 @@ def test_the_result_names_what_blocks_more():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_pinned_checkpoints_and_results_of_steps_stay():
     async def scenario(cluster, client):
         agent, large = await counted(client, 1), "x" * 300_000
@@ -187,6 +192,7 @@ def test_pinned_checkpoints_and_results_of_steps_stay():
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_parts")
 def test_history_is_archived_first_also_by_two_callers_at_once(tmp_path):
     async def scenario(cluster, client):
@@ -301,6 +307,7 @@ def test_a_repetition_with_the_key_keeps_what_was_appended_since(monkeypatch, is
     play(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("before", "removed"), [(None, 0), (5, 0), (5, 8)])
 def test_a_repetition_with_the_key_does_not_compact_a_new_agent_of_the_same_name(monkeypatch, before, removed):
     async def scenario(_, client):

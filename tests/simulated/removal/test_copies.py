@@ -86,6 +86,7 @@ def test_watches_of_any_client_get_the_history_of_the_copy():
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [3, 4])
 def test_a_compacted_source(before):
     async def scenario(cluster, client):
@@ -111,6 +112,7 @@ def test_a_compacted_source(before):
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compacted", [None, "main", "trial"])
 def test_a_branch_becomes_one_log(compacted):
     async def scenario(_, client):
@@ -136,6 +138,7 @@ def test_a_branch_becomes_one_log(compacted):
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compacts", [False, True])
 def test_steps_keep_their_status_and_get_other_effect_keys(compacts):
     keys, large = [], "x" * 300_000

@@ -120,6 +120,7 @@ def test_a_copy_from_a_node_that_has_not_finished_is_rewritten(monkeypatch):
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "after_s"), list(enumerate((0.001, 0.006, 0.012, 0.02, 0.1))))
 def test_power_cuts_during_an_erasure_lose_no_write(seed, after_s):
     async def scenario(cluster, client):
@@ -146,6 +147,7 @@ def test_power_cuts_during_an_erasure_lose_no_write(seed, after_s):
     play(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_payloads_of_others_stay(monkeypatch):
     monkeypatch.setattr(limits, "COLLECTED_AT_ONCE", 2)
 
@@ -187,6 +189,7 @@ def test_a_chunk_of_an_upload_stays_but_not_a_payload_of_a_deleted_copy():
     play(scenario, nodes=1)
 
 
+@pytest.mark.slow
 def test_a_node_has_not_finished_while_it_sends_an_older_backup():
     async def scenario(cluster, client):
         await fill(client)
@@ -223,6 +226,7 @@ def test_a_restored_cluster_erases_again():
         cluster.run(erase_again)
 
 
+@pytest.mark.slow
 def test_archives_of_the_agent_are_listed(tmp_path):
     async def scenario(_, client):
         await client.retention.set(RetentionPolicy(archive="cold"))

@@ -24,6 +24,7 @@ def _refuse(*_):
     raise OSError("the disk refuses it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broken", "complaint"),
     [((ErasedFiles, "_remove_segments", _nothing), "has data of"), ((Database, "rewrite", _refuse), "not finished")],

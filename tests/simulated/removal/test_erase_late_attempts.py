@@ -49,6 +49,7 @@ def test_an_attempt_that_the_network_held_back_does_not_create_the_agent():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_no_command_that_was_applied_before_creates_an_agent(monkeypatch):
     """Each command is proposed again, as by a node that was stalled for longer than keys are refused."""
     monkeypatch.setattr(limits, "ERASED_KEYS_MS", 1000)

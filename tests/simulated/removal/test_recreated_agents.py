@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tallystick import ops
 from tallystick.testing import SimCluster
 
 
+@pytest.mark.slow
 def test_nothing_of_a_deleted_agent_comes_back() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:

@@ -100,6 +100,7 @@ def test_each_request_has_one_effect_whatever_fails(seed):
     play(scenario, nodes=3, seed=seed, small_journals=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["DeleteCheckpoints", "CompactLog", "CopyAgent", "DeleteAgents"])
 def test_the_leader_is_killed_between_commit_and_answer(monkeypatch, command):
     apply, killed = Database.apply, []
@@ -154,6 +155,7 @@ def test_a_node_that_installs_a_snapshot_recognizes_retries(monkeypatch):
     play(scenario, nodes=3, small_journals=True)
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_recognizes_retries():
     async def take(_, client):
         await one_round(client, "ann", 0)
@@ -187,11 +189,13 @@ async def assert_all_refused(client):
     assert (await names(client), await checkpoint_names(agent), await seqs(agent)) == ([agent.name], ["c"], [1])
 
 
+@pytest.mark.slow
 def test_nothing_is_written_while_a_member_has_version_2(monkeypatch):
     monkeypatch.setattr(Replica, "version", 2)
     play(lambda _, client: assert_all_refused(client))
 
 
+@pytest.mark.slow
 def test_a_node_without_the_methods_does_no_part_of_a_request(monkeypatch):
     async def unimplemented(_servicer, _request, context):
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")

@@ -91,6 +91,7 @@ def test_what_happens_once_and_what_an_open_run_has_done_stay() -> None:
     simulated(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_steps_stay_while_their_run_can_continue_on_a_branch() -> None:
     async def scenario(cluster: SimCluster, client: Client, agent: Agent) -> None:
         for text in "abc":

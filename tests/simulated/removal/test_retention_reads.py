@@ -170,6 +170,7 @@ def test_a_fork_is_answered_as_before_once_its_point_went(monkeypatch: pytest.Mo
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_what_is_pinned_and_what_a_cut_binds_stays() -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         agent, team = client.agent("ann"), client.team()
@@ -262,6 +263,7 @@ def test_a_branch_that_begins_alone_has_no_turn_to_go_back_to() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_undo_and_merge_go_on() -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         agent = client.agent("ann")
@@ -287,6 +289,7 @@ def test_undo_and_merge_go_on() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_exports_and_verify_begin_where_the_log_does(capsys: pytest.CaptureFixture[str]) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         agent = client.agent("ann")

@@ -127,6 +127,7 @@ def test_what_goes_is_archived_and_consecutive_files_link(tmp_path: Path) -> Non
     simulated(scenario, tmp_path)
 
 
+@pytest.mark.slow
 def test_an_export_of_what_is_left_begins_where_the_archive_ends(tmp_path: Path) -> None:
     exported = tmp_path / "rest.tallylog"
 
@@ -141,6 +142,7 @@ def test_an_export_of_what_is_left_begins_where_the_archive_ends(tmp_path: Path)
     assert result.exit_code == 0 and "5 mutations after 15" in result.output, result.output
 
 
+@pytest.mark.slow
 def test_what_is_held_stays_and_is_told(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         await grown(client, 30)
@@ -212,6 +214,7 @@ def test_age_and_size_are_bounds_too_and_a_plan_may_try_another_policy(tmp_path:
     simulated(scenario, tmp_path)
 
 
+@pytest.mark.slow
 def test_the_leader_does_it_by_itself_and_all_nodes_agree(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         for name in ("ann", "bob"):
@@ -308,6 +311,7 @@ def test_an_agent_that_is_made_anew_meanwhile_is_left_alone(tmp_path: Path) -> N
     simulated(scenario, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_killed_between_the_archive_and_the_removal_nothing_is_lost(tmp_path: Path, seed: int) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
@@ -349,6 +353,7 @@ class Slow:
         return name
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_cut_off_while_it_archives_removes_nothing(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         await grown(client, 30)
@@ -370,6 +375,7 @@ def test_a_leader_that_is_cut_off_while_it_archives_removes_nothing(tmp_path: Pa
     simulated(scenario, tmp_path, nodes=3)
 
 
+@pytest.mark.slow
 def test_who_led_and_archived_leaves_the_removal_to_who_leads_now(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster, client: Client) -> None:
         await grown(client, 30)

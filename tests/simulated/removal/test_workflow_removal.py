@@ -104,6 +104,7 @@ def test_the_first_mutation_of_an_agent_that_a_run_has_created_can_be_archived(t
     play(scenario, archives=(ArchiveSetting("cold", tmp_path),))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ["alone", "by prefix", "in a transaction"])
 def test_a_deletion_takes_runs_messages_and_schedules_with_it(how):
     async def scenario(cluster, client):
@@ -130,6 +131,7 @@ def test_a_deletion_takes_runs_messages_and_schedules_with_it(how):
     play(scenario)
 
 
+@pytest.mark.slow
 def test_payloads_stay_as_long_as_their_run_and_output_goes_first():
     async def scenario(cluster, client):
         agent = client.agent("a")
@@ -174,6 +176,7 @@ def test_a_payload_stays_as_long_as_the_output_that_refers_to_it():
     play(scenario, nodes=1, run_output_kept_s=4 * GRACE_S)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("output_kept_s", [5, 3600], ids=["removed", "kept"])
 def test_an_erasure_removes_the_payloads_of_output(output_kept_s):
     async def scenario(cluster, client):
@@ -239,6 +242,7 @@ def test_a_failed_run_keeps_its_steps_and_is_not_retried_without_the_state_that_
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_fork_or_copy_gets_no_runs_messages_schedules_or_their_payloads():
     async def scenario(cluster, client):
         agent = client.agent("a")

@@ -102,6 +102,7 @@ async def in_supervisor(client: Client, name: str, mark: Mark) -> None:
         mark()
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("times", [1, 4])
 @pytest.mark.parametrize("use", [in_lease, in_timeout_and_group, in_run, in_supervisor])
 def test_the_lease_is_released(use: Use, times: int) -> None:

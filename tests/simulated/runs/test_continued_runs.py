@@ -155,6 +155,7 @@ def test_an_inner_failure_that_ended_the_execution_is_tried_again(world):
     assert world.play(ship) == ["ConnectionError", "ok"]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("has_cleanup", [False, True])
 def test_all_failures_of_one_gather_are_tried_again_together(world, has_cleanup):
     async def batch(agent):
@@ -209,6 +210,7 @@ def test_a_question_in_an_except_block_keeps_the_failure(world):
     assert world.effects == ["hold", "post"]
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("question_id", [None, "refund-7"])
 @pytest.mark.parametrize("timeout_s", [0, 5])
 def test_a_late_answer_does_not_undo_a_timeout(world, question_id, timeout_s):
@@ -224,6 +226,7 @@ def test_a_late_answer_does_not_undo_a_timeout(world, question_id, timeout_s):
     assert world.effects == ["reject"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "left_s"), [(False, 10), (True, 0)])
 def test_a_deadline_counts_across_a_kill_and_an_answer_wins_over_it(world, answer, left_s):
     async def refund(agent):
@@ -241,6 +244,7 @@ def test_a_deadline_counts_across_a_kill_and_an_answer_wins_over_it(world, answe
     assert world.effects == [*[True] * answer, left_s]
 
 
+@pytest.mark.slow
 def test_a_timeout_that_ended_the_execution_gets_its_whole_time_again(world):
     async def refund(agent):
         began_s = now_s()
@@ -331,6 +335,7 @@ def test_a_run_that_gives_up_begins_anew(world):
     assert world.effects == ["reserve", "release", "reserve", "bad", "confirm"]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("options", "pauses_s"),
     [
@@ -417,6 +422,7 @@ def test_a_key_without_once_per_is_that_of_one_call_in_one_run(world):
     assert len(set(world.effects)) == 4
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("order", ["same", "reversed", "parallel", "compacted"])
 def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
     async def serve(customer):
@@ -444,6 +450,7 @@ def test_each_customer_gets_the_voucher_that_was_made_for_them(world, order):
     assert order == "compacted" or dict(world.effects) == made
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_parallel", [False, True])
 def test_an_equal_call_after_the_loop_gets_no_customers_voucher(world, is_parallel):
     async def serve(customer):
@@ -480,6 +487,7 @@ def test_one_customer_does_not_get_the_failure_or_the_question_of_another(world)
     assert world.effects == [("ann", "none"), "bad stock", ("bob", "bad stock")]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("once", [(), ("s1",), ("s0", "s1", "s2", "s3")])
 def test_the_same_call_wins_a_race_again(world, once):
     async def ask_supplier(supplier, delay_s):

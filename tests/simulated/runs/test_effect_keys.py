@@ -67,6 +67,7 @@ def test_another_step_agent_life_or_cluster_has_another_key() -> None:
     assert len(set(keys)) == len(keys) == 12
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_gives_the_same_keys() -> None:
     async def begin(cluster: SimCluster) -> list[str]:
         async with cluster.connect() as client:

@@ -67,6 +67,7 @@ def test_leases_that_are_due_share_requests(requests: list[list[str]], monkeypat
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_lease_that_was_taken_away_fails_alone(requests: list[list[str]]) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client, cluster.connect() as other, AsyncExitStack() as stack:
@@ -85,6 +86,7 @@ def test_a_lease_that_was_taken_away_fails_alone(requests: list[list[str]]) -> N
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_lease_released_during_its_renewal_does_not_affect_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     in_flight = asyncio.Event()
     renew_many = LeaseServicer.RenewLeases
@@ -193,6 +195,7 @@ def test_renewals_without_a_majority_end_the_leases_in_time_and_not_before() -> 
     run(scenario)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("period_s", [1 / 3, 10 / 3, 1200.0])
 def test_leases_are_due_at_common_times(period_s: float) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -46,6 +46,7 @@ def believes(agent: Agent, epoch: int) -> None:
     agent._fence._held = Believed()
 
 
+@pytest.mark.slow
 def test_one_writes_and_the_next_waits_its_turn() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(actor="one") as one, cluster.connect(actor="two") as two:
@@ -85,6 +86,7 @@ def test_one_writes_and_the_next_waits_its_turn() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_who_stops_is_taken_over_from_and_writes_nothing_when_it_comes_back() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(actor="one") as one, cluster.connect(actor="two") as two:
@@ -121,6 +123,7 @@ def test_who_stops_is_taken_over_from_and_writes_nothing_when_it_comes_back() ->
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_holder_that_lives_keeps_it_through_a_failover(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -298,6 +301,7 @@ def test_an_answer_that_comes_too_late_is_asked_for_again() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_who_is_cancelled_while_acquiring_leaves_nothing_held() -> None:
     """At whatever point of the call: nobody waits a whole time to live for a lease that nobody has."""
 
@@ -347,6 +351,7 @@ def test_a_request_that_is_decided_after_its_caller_was_cancelled_leaves_nothing
     run(scenario)
 
 
+@pytest.mark.slow
 def test_who_is_cancelled_and_closes_the_client_leaves_nothing_held() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect(actor="two") as two:
@@ -370,6 +375,7 @@ async def _later(decide: Callable[[], Awaitable[LeaseResult]]) -> LeaseResult:
     return await decide()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_automatic", [False, True])
 def test_a_renewed_lease_counts_from_the_request(monkeypatch: pytest.MonkeyPatch, is_automatic: bool) -> None:
     def answered_late(renew: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:

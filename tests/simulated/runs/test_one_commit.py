@@ -64,6 +64,7 @@ async def naps(_agent, *seconds):
     return await asyncio.gather(*map(nap, seconds))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("count", [0, 3])
 @simulated()
 async def test_a_run_takes_two_commits_and_one_for_each_step(cluster, client, count, monkeypatch):
@@ -123,6 +124,7 @@ async def test_a_long_step_is_shown_while_it_runs_and_all_keep_their_times(clust
     assert durations == pytest.approx([0.05, 0.08, 5], abs=0.015)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seconds", [0.099, 0.1, 0.1001, 0.101, 0.105])
 @simulated(nodes=3)
 async def test_a_step_that_ends_while_its_begin_is_on_its_way_begins_once(cluster, client, seconds):
@@ -130,6 +132,7 @@ async def test_a_step_that_ends_while_its_begin_is_on_its_way_begins_once(cluste
     assert await kinds(client.agent("a")) == ["step.begun", "step.completed"] * 2
 
 
+@pytest.mark.slow
 @simulated()
 async def test_failed_and_cancelled_attempts_are_counted(cluster, client):
     @tallystick.step(backoff=0.01)
@@ -183,6 +186,7 @@ async def with_state(number, state):
     happened.append((number, state))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(("step", "effects"), [(note, 1), (unkeyed, 0), (keyed, 0), (with_state, 0)])
 @simulated()
 async def test_only_a_plain_step_runs_under_a_lease_that_was_revoked(cluster, client, step, effects):
@@ -284,6 +288,7 @@ async def pay(invoice, amount, effect_key):
         raise asyncio.CancelledError
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("between", ["nothing", "own append", "unseen append"])
 @simulated()
 async def test_the_arguments_of_a_keyed_step_go_with_its_begin(cluster, client, between):
@@ -318,6 +323,7 @@ async def refuse(text, number):
     raise ValueError
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("has_previews", [True, False])
 @simulated()
 async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(cluster, client, has_previews):

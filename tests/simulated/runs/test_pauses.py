@@ -98,6 +98,7 @@ def test_a_run_pauses_and_sees_the_edit(function: Callable[[Agent], Awaitable[No
     scenario()
 
 
+@pytest.mark.slow
 @simulated
 async def test_people_take_turns_and_a_waiting_supervisor_does_not_take_over(client: Client, person: Agent) -> None:
     programs = {"a": lambda agent: agent.run(in_turn)}
@@ -111,6 +112,7 @@ async def test_people_take_turns_and_a_waiting_supervisor_does_not_take_over(cli
     assert await person.get_state() == {"n": 308}
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_pause_outlasts_its_run_and_holds_back_the_next(client: Client, person: Agent) -> None:
     async with running(client.agent("a"), in_turn) as first, person.pause():
@@ -126,6 +128,7 @@ async def test_a_pause_outlasts_its_run_and_holds_back_the_next(client: Client, 
     assert await person.get_state() == {"n": 208}
 
 
+@pytest.mark.slow
 def test_a_run_continues_when_the_pausing_program_freezes(monkeypatch: pytest.MonkeyPatch) -> None:
     @simulated
     async def scenario(client: Client, person: Agent) -> None:
@@ -141,6 +144,7 @@ def test_a_run_continues_when_the_pausing_program_freezes(monkeypatch: pytest.Mo
     scenario()
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_pause_that_is_not_granted_in_time_leaves_the_agent_alone(client: Client, person: Agent) -> None:
     agent = client.agent("a")

@@ -303,6 +303,7 @@ def test_a_question_that_is_asked_while_a_follower_lists_comes_once(monkeypatch:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_the_command_line_lists_and_answers(capsys: pytest.CaptureFixture[str]) -> None:
     async def scenario(cluster: SimCluster) -> None:
         as_json, plain = (cast("Connection", Simulated(cluster, as_json=each)) for each in (True, False))

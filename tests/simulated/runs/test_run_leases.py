@@ -96,6 +96,7 @@ async def count(agent):
         await asyncio.sleep(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_own_lease", [False, True])
 @pytest.mark.parametrize("end", ["runs out", "another pause follows", "a write is undecided", "is released"])
 def test_the_epoch_of_a_pause_ends_if_one_of_its_writes_may_still_arrive(end, has_own_lease):
@@ -127,6 +128,7 @@ def test_the_epoch_of_a_pause_ends_if_one_of_its_writes_may_still_arrive(end, ha
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_late_write_of_a_pause_that_ran_out_is_refused():
     async def scenario(cluster, client):
         async with cluster.connect(name="editor", timeout_s=60) as editor:

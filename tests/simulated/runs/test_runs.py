@@ -201,6 +201,7 @@ async def answered(client: Client, answer: bool) -> str:
     raise AssertionError
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("did_happen", [True, False])
 def test_a_person_says_whether_it_happened_if_no_service_can(did_happen: bool) -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
@@ -478,6 +479,7 @@ def test_a_refused_change_is_made_by_the_next_run_without_the_effect() -> None:
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_a_run_loads_only_its_own_results() -> None:
     async def scenario(client: Client, world: World, steps: Steps) -> None:
         async def reply(agent: Agent, number: int) -> bool:

@@ -324,6 +324,7 @@ def test_a_cancelled_effect_is_ambiguous() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_who_is_cancelled_before_the_effect_begins_leaves_a_step_that_can_be_begun() -> None:
     async def scenario(agent: Agent, effects: Effects) -> None:
         attempts = []
@@ -366,6 +367,7 @@ def test_a_retry_that_is_cancelled_before_its_effect_does_not_hide_that_the_firs
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_who_is_cancelled_while_a_turn_begins_leaves_none_open() -> None:
     async def scenario(agent: Agent, effects: Effects) -> None:
         async def work() -> None:
@@ -421,6 +423,7 @@ def _older(list_steps: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable
     return listed
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_older", [False, True])
 def test_steps_run_side_by_side_and_are_loaded_when_the_agent_is_resumed(
     monkeypatch: pytest.MonkeyPatch, is_older: bool

@@ -39,6 +39,7 @@ def test_values_that_nobody_checks_are_found(monkeypatch: pytest.MonkeyPatch) ->
     assert (failure.kind, "breaks version" in failure.text) == ("schemas", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_checked", [True, False])
 def test_a_state_is_decided_on_the_head_that_it_was_checked_on(
     is_checked: bool, monkeypatch: pytest.MonkeyPatch

@@ -24,6 +24,7 @@ async def assert_each_once(client: Client, names: list[str]) -> None:
         assert (name, await migrations(client.agent(name))) == (name, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_cut_anywhere_and_run_again_it_brings_each_up_once(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -51,6 +52,7 @@ def test_cut_anywhere_and_run_again_it_brings_each_up_once(seed: int) -> None:
     run(scenario, nodes=3, seed=seed)
 
 
+@pytest.mark.slow
 def test_two_at_once_and_a_failover_bring_each_up_once() -> None:
     async def scenario(cluster: SimCluster) -> None:
         names = [f"planner-{number:02}" for number in range(20)]
@@ -66,6 +68,7 @@ def test_two_at_once_and_a_failover_bring_each_up_once() -> None:
     run(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_what_goes_wrong_with_one_agent_is_told_and_the_others_go_on() -> None:
     @upcaster(PLANS, from_version=1)
     def picky(state: dict[str, list[str]]) -> dict[str, JSON]:
@@ -167,6 +170,7 @@ def test_nothing_that_another_writes_meanwhile_is_lost() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_old_and_new_programs_side_by_side_lose_nothing_that_was_acknowledged(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -59,6 +59,7 @@ def test_who_saw_the_state_as_it_is_stored_is_told_that_it_moved() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_append_that_expects_another_end_brings_nothing_up() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as plain, cluster.connect(schemas=[BY_NUMBER]) as client:
@@ -141,6 +142,7 @@ def test_another_agent_of_the_same_name_is_looked_at_anew() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_whatever_writes_brings_the_state_up_first(tmp_path: Path) -> None:
     async def scenario(cluster: SimCluster) -> None:
         names = [f"planner-{number}" for number in range(7)]

@@ -159,6 +159,7 @@ def test_appends_of_a_stream_are_checked_one_upon_the_other() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_what_is_decided_was_checked_whoever_writes_in_between() -> None:
     """Writers at three nodes go up to the limit together, and not beyond; registrations come in between."""
 

@@ -72,6 +72,7 @@ async def tidying(agent):
     await note("tidied")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("pause_s", [0, 1])
 @simulated()
 async def test_a_parent_that_hears_late_of_its_cancel_ends_as_cancelled_with_its_child(
@@ -173,6 +174,7 @@ async def pausing_in(agent, where):
             group.create_task(agent.receive())
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("where", "seconds", "phase"),
     [
@@ -219,6 +221,7 @@ async def stopping_a_step(agent, is_named):
     return await note(text)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_named", [False, True])
 @simulated()
 async def test_a_cancel_that_a_step_has_caught_does_not_come_again(cluster, client, caplog, is_named):
@@ -242,6 +245,7 @@ async def paying(agent, how):
         raise
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("how", "expected"), [("shielded", ["paid", ["cleaned up", "receipt"]]), ("named", [["cleaned up", "unpaid"]])]
 )
@@ -259,6 +263,7 @@ async def slow_to_begin(agent):
         await note("cleaned up")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_replay_that_takes_long_reaches_its_wait_before_the_cancel(cluster, client):
     assert (await cancelled_after(client, 30, slow_to_begin), happened) == ("cancelled", ["cleaned up"])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import tallystick
 from tallystick.runs import deferred
 from tests.simulated.runs.test_one_commit import requests_of
@@ -18,6 +20,7 @@ async def three_notes(agent):
     await note(3)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_plain_steps_take_one_commit_also_after_a_wake_up(cluster, client):
     sent = requests_of(client)

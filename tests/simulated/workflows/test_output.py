@@ -37,6 +37,7 @@ async def speech(agent, trouble=""):
 WHOLE = [("value", "begin"), ("value", "a"), ("value", "b"), ("value", "begin"), ("end", "done")]
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_a_reader_gets_each_event_once_and_continues_where_it_left(cluster, client):
     async with client.worker(speech):
@@ -54,6 +55,7 @@ async def test_a_reader_gets_each_event_once_and_continues_where_it_left(cluster
         await output_of(run, after="x")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["raise", "hang"])
 @simulated(nodes=3)
 async def test_a_repeated_attempt_resets_its_text(cluster, client, trouble):
@@ -120,6 +122,7 @@ async def reporting(agent, rounds):
         await agent.sleep(10)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_what_is_emitted_again_after_a_suspension_counts_once(cluster, client, monkeypatch):
     monkeypatch.setattr(output, "RUN_OUTPUT_BYTES", 3 * (72 + output.EVENT_OVERHEAD_BYTES))

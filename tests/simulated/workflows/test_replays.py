@@ -95,6 +95,7 @@ async def deploying(agent, timeout_s=None):
         await note("sandbox removed")
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("timeout_s", [None, 0])
 @simulated()
 async def test_finally_does_not_clean_up_while_the_run_only_waits(cluster, client, caplog, timeout_s):

@@ -60,6 +60,7 @@ async def test_the_same_id_is_the_same_run(cluster, client):
     assert (refused.value.reason, happened) == (Reason.KEY_REUSED, ["hi"])
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_the_runs_of_an_agent_keep_their_order_on_many_workers(cluster, client):
     agent = client.agent("a")
@@ -109,6 +110,7 @@ async def survivor(agent):
     return await agent.get_state()
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_another_worker_continues_with_the_same_reads_and_no_second_write(cluster, client):
     run = await client.agent("a").start(survivor)
@@ -208,6 +210,7 @@ async def failing(agent):
     return [first, await fragile("fatal")]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_retry_forgets_only_the_error_that_ended_the_run(cluster, client, caplog):
     agent = client.agent("a")
@@ -305,6 +308,7 @@ async def two_steps(agent):
     await slow("two")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_stopping_worker_finishes_its_step_and_hands_the_run_back(cluster, client):
     async with client.worker(two_steps, ttl_s=600):

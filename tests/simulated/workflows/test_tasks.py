@@ -31,6 +31,7 @@ async def helper_meanwhile(agent):
         return await agent.receive()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("workflow", [listening_meanwhile, helper_meanwhile])
 @simulated()
 async def test_a_run_is_not_suspended_while_a_task_is_between_two_calls(cluster, client, workflow, caplog):
@@ -53,6 +54,7 @@ async def limited(agent, how):
         return "timed out"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["wait_for", "timeout"])
 @simulated()
 async def test_a_time_limit_of_asyncio_keeps_the_worker_and_leaves_room_for_a_child(cluster, client, how, caplog):
@@ -78,6 +80,7 @@ async def gathering(agent, where):
     await (gather() if where == "function" else in_task(gather()))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("where", ["function", "task", "deep"])
 @simulated()
 async def test_gather_never_returns_the_suspension_as_a_value(cluster, client, caplog, where):
@@ -109,6 +112,7 @@ async def fetching(agent, how):
     return (await asyncio.gather(fetch(), agent.receive()))[1]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ["stream", "event", "queue"])
 @simulated()
 async def test_a_run_is_not_suspended_while_a_task_waits_for_the_network(cluster, client, caplog, how):
@@ -139,6 +143,7 @@ async def cooperating(agent, how):
     return await tasks[0]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("how", ["task", "wait", "as_completed", "shield"])
 @simulated()
 async def test_tasks_that_wait_for_each_other_hold_no_worker(cluster, client, caplog, how):
@@ -172,6 +177,7 @@ async def forwarding(agent):
     return [event.value async for event in child.output()]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_parent_that_reads_the_output_of_a_child_leaves_room_for_it(cluster, client):
     async with client.worker(forwarding, with_a_named_step, concurrency=1):
@@ -188,6 +194,7 @@ async def drawing(agent, has_keys):
     await agent.sleep(60)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_equal_calls_whose_order_is_chance_need_a_key(cluster, client):
     with pytest.raises(Invalid, match="Give each a `key`"):

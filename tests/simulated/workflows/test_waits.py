@@ -66,6 +66,7 @@ async def until(agent, seconds):
     return await agent.now() >= wanted
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_clock_of_a_worker_fires_nothing_early(cluster, client, monkeypatch):
     monkeypatch.setattr(client.runtime, "unix_ms", lambda: 2**42)
@@ -77,6 +78,7 @@ async def collector(agent, count):
     return [await agent.receive() for _ in range(count)]
 
 
+@pytest.mark.slow
 @simulated(nodes=3)
 async def test_each_message_is_taken_once_and_in_order(cluster, client):
     agent = client.agent("a")
@@ -153,6 +155,7 @@ async def test_a_receive_that_loses_a_race_leaves_its_message_in_the_inbox(clust
         assert await asyncio.gather(*map(race, range(40))) == [True] * 40
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_run_is_not_suspended_while_a_step_runs(cluster, client):
     async with client.worker(racing):
@@ -170,6 +173,7 @@ async def approval(agent, timeout_s=None):
         return "no answer"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_answer_wakes_its_run_and_no_other_sees_it(cluster, client):
     agent = client.agent("a")
@@ -193,6 +197,7 @@ async def named_approval(agent, fails=False):
     return answer
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("end", ["done", "failed", "cancelled", "forced"])
 @simulated()
 async def test_a_run_that_reuses_the_id_of_a_question_gets_its_own_answer(cluster, client, end):
@@ -277,6 +282,7 @@ async def caller(agent, *names):
     return "end"
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("names", [("a",), ("b", "a"), ("b", "c", "a")])
 @simulated()
 async def test_a_wait_that_would_close_a_circle_is_refused(cluster, client, names):
@@ -301,6 +307,7 @@ async def trip(agent):
         raise
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("is_suspended", [False, True])
 @simulated()
 async def test_a_cancel_comes_at_the_same_call_in_each_execution(cluster, client, is_suspended):
@@ -337,6 +344,7 @@ async def test_force_ends_a_run_without_a_worker(cluster, client):
     assert (await run.status(), happened) == ("cancelled", ["flight", "hotel"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workflow", [trip, waiting_in_a_step])
 @simulated()
 async def test_a_run_that_takes_longer_than_its_timeout_is_cancelled(cluster, client, workflow):

@@ -177,6 +177,7 @@ async def pausable(agent, then):
     await asyncio.sleep(2) if then == "end" else await agent.sleep(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["end", "wait"])
 @simulated()
 async def test_a_run_keeps_its_lease_for_a_pause_that_it_has_granted(cluster, client, then):

@@ -138,6 +138,7 @@ async def test_the_cache_is_bounded_and_ends_with_exp_and_with_the_key(file, mon
             await node.identify(token)
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
     ("status", "body", "why"),

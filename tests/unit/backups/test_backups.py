@@ -249,6 +249,7 @@ class Killed(BaseException):
     """The process ends here."""
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("step", ["_prepare", "_begin_journal", "_move", "bind_folder"])
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_a_restore_killed_at_any_step_is_run_again(

@@ -111,6 +111,7 @@ def test_the_recovery_key_alone_restores_to_a_new_master_key_without_a_plain_fil
     cli("verify", "folder", tmp_path / "three")
 
 
+@pytest.mark.slow
 def test_nodes_with_their_own_master_keys_share_a_restore_id(made, tmp_path):
     common = ("restore", made.encrypted, "--cluster-id=new", "--node-id=x", "--json")
     first = json.loads(cli(*common, f"--data-folder={tmp_path / 'a'}", *made.keys.flags))["restore_id"]
@@ -118,6 +119,7 @@ def test_nodes_with_their_own_master_keys_share_a_restore_id(made, tmp_path):
     cli(*common, f"--data-folder={tmp_path / 'b'}", f"--restore-id={first}", *own)
 
 
+@pytest.mark.slow
 def test_a_plain_backup_and_a_plain_folder_become_encrypted_folders(made, tmp_path):
     restore(made.plain, tmp_path / "plain")
     for source, name in ((made.plain, "one"), (tmp_path / "plain", "two")):

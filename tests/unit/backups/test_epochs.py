@@ -44,6 +44,7 @@ def backup(tmp_path):
     return backup_of(tmp_path / "old")
 
 
+@pytest.mark.slow
 def test_epochs_continue_from_the_time_of_the_restore_on_all_nodes(backup, tmp_path):
     first = restored(backup, tmp_path / "x", RestoreId(7, time_unix_ms=NOW_MS))
     restored(backup, tmp_path / "y", RestoreId.parse(str(first.id)), node_id="y")
@@ -57,6 +58,7 @@ def test_epochs_continue_from_the_time_of_the_restore_on_all_nodes(backup, tmp_p
         restored(backup, tmp_path / "z", RestoreId(7, first.id.digest, NOW_MS + 1))
 
 
+@pytest.mark.slow
 def test_epochs_grow_and_stay_exact_as_floats_whatever_the_clock_says(backup, tmp_path):
     restored(backup, tmp_path / "x", RestoreId(7, time_unix_ms=2**48 - 1))
     before = next_epoch(tmp_path / "x")

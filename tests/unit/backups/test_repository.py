@@ -90,6 +90,7 @@ def test_the_newest_backup_of_one_cluster_is_found(repository: BackupRepository,
         repository.newest()
 
 
+@pytest.mark.slow
 def test_the_location_in_a_bucket_is_enough_to_read_a_backup(store: str, tmp_path: Path) -> None:
     location = S3Location(BUCKET, "", store, "us-east-1")
     boto3.client("s3", endpoint_url=store, region_name="us-east-1").create_bucket(Bucket=BUCKET)

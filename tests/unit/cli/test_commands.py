@@ -444,6 +444,7 @@ async def test_nobody_there_ends_with_3_and_says_how_to_begin(command: list[str]
     assert ended.out == "" or command == ["status"]
 
 
+@pytest.mark.slow
 async def test_a_terminal_is_told_why_a_command_waits() -> None:
     screen, terminal = os.openpty()
     with socket.socket() as unused, os.fdopen(screen, "rb") as shown:

@@ -120,6 +120,7 @@ def test_data_from_before_a_start_counts_as_synced(machine, host, journal):
     assert (journal / "one").read_bytes() == b"killed"
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("checkpoints", "in_index", "left"),
     [

@@ -182,6 +182,7 @@ def test_a_child_dies_with_a_parent_that_is_killed() -> None:
     until_sync(lambda: has_ended(child), "the child has ended", within_s=10)
 
 
+@pytest.mark.slow
 def test_a_child_whose_parent_died_before_it_asked_does_not_start(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tallystick_node.cli", "serve", "--exit-with-parent", "1"]
     ended = subprocess.run(

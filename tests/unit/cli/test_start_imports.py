@@ -23,6 +23,7 @@ def _loaded(code: str, names: str) -> set[str]:
     return set(done.stdout.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "names"),
     [

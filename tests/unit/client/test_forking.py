@@ -46,6 +46,7 @@ def test_a_fork_is_a_run_of_the_command(tmp_path: Path) -> None:
     assert "--no-such-flag" in (tmp_path / "log").read_text()
 
 
+@pytest.mark.slow
 def test_it_is_stopped_frozen_and_killed(tmp_path: Path) -> None:
     process = _serve(tmp_path)
     process.send_signal(signal.SIGSTOP)
@@ -62,6 +63,7 @@ def test_it_is_stopped_frozen_and_killed(tmp_path: Path) -> None:
     again.kill()  # nobody else has its number by now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["TALLYSTICK_LOG_FORMAT", "PYTHONVERBOSE"])
 def test_its_environment_is_the_one_given(tmp_path: Path, name: str) -> None:
     """One variable that is read when it is wanted, and one that Python reads when it starts."""

@@ -76,6 +76,7 @@ def test_values_that_nodes_would_refuse_or_misread_come_back_without_a_call():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_large_values_become_payloads_that_the_log_keeps():
     async def scenario(client):
         for value in LARGE:
@@ -108,6 +109,7 @@ def test_the_order_of_keys_is_kept_on_request():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_list_fits_into_one_mutation():
     values = [f"{number:04}" * 250 for number in range(3000)] + ["small", REFERENCE, b"\xfe" * 2000, *LARGE]
 

@@ -79,6 +79,7 @@ async def test_refusals_keep_their_reasons() -> None:
     assert reasons == [Reason.MEMBER_EXISTS, Reason.MEMBER_NOT_FOUND, Reason.INVALID_MEMBERS]
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize(
     ("node_id", "client_endpoint", "peer_endpoint", "field"),
     [

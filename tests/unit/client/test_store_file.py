@@ -100,6 +100,7 @@ def test_a_wrong_key_changes_nothing(tmp_path, keys):
         assert box.entries() == entries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "is_back"), [*((step, False) for step in STEPS), ("synced", True)])
 def test_a_killed_conversion_keeps_the_entries(tmp_path, step, is_back):
     path, entries = killed_outbox(tmp_path, StoreKeys(A) if is_back else NO_KEYS)
@@ -119,6 +120,7 @@ def test_a_second_opening_leaves_the_first_its_lock(tmp_path, first, second):
     assert not is_locked(tmp_path / "box")
 
 
+@pytest.mark.slow
 def test_an_outbox_that_another_program_has_open_is_not_converted(tmp_path):
     with opened(tmp_path / "box", NO_KEYS):
         done = subprocess.run(

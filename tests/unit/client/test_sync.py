@@ -131,6 +131,7 @@ def members(original: type[object]) -> dict[str, object]:
     return {name: member for part in ours for name, member in vars(part).items()}
 
 
+@pytest.mark.slow(keep=3)
 @pytest.mark.parametrize(("original", "twin"), TWINS, ids=lambda item: item.__name__)
 def test_signatures_match(original: type[object], twin: type[object]) -> None:
     skipped = {name for owner, name in generator().SKIPPED if owner == original.__name__}

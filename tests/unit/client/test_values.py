@@ -37,6 +37,7 @@ class Colour(enum.Enum):
     RED = "red"
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_json_comes_back_as_it_went(value: JSON) -> None:
     assert decode(encode(value)) == value

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 BEGINNING = tallystick.Revision(1, 0)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(8))
 async def test_no_gap_and_no_repeat_wherever_streams_break(seed: int) -> None:
     rng = Random(seed)

@@ -132,6 +132,7 @@ def test_a_leader_that_began_meanwhile_goes_on_with_the_wait(cluster: ClockClust
     assert cluster.nodes["b"].clock.removal_unix_ms() is None
 
 
+@pytest.mark.slow
 def test_drift_and_a_leap_second_are_followed_without_a_step() -> None:
     time = ClusterTime()
     time.lead(0.0, 1000.0, [], 1)

@@ -61,6 +61,7 @@ def test_an_entry_of_the_batch_size_is_what_pysyncobj_would_cut() -> None:
     assert MAX_COMMAND_BYTES < MAX_ENTRY_BYTES == Tuning().max_entry_bytes
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("command_bytes", [0, 1, 100, 127, 128, 16_383, 16_384, MAX_COMMAND_BYTES])
 def test_a_batch_never_exceeds_an_entry(command_bytes: int) -> None:
     """Also as encoded: the overhead that is counted is not less than the real one."""

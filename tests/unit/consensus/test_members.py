@@ -166,6 +166,7 @@ def test_a_learner_is_sent_the_log_and_counts_for_nothing() -> None:
     assert b"p" * 16 not in leader.verdicts(), "a leader and a learner are no majority of three"
 
 
+@pytest.mark.slow
 def test_a_learner_calls_no_election() -> None:
     group = Group("abc")
     decide(group, group.elect(), ADD, "d")

@@ -57,6 +57,7 @@ def test_the_search_finds_a_pickle() -> None:
         assert _pickles(b"before" + pickle.dumps({"type": "append_entries"}, protocol) + b"behind")
 
 
+@pytest.mark.slow
 def test_a_run_writes_and_sends_no_pickle() -> None:
     group = Group()
     group.elect()

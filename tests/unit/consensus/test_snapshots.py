@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tallystick.peer.v1.peer_pb2 import AppendEntries, RaftMessage
 from tallystick_node.consensus.interfaces import CommittedEntry
 from tallystick_node.consensus.proposals import Undecided
@@ -55,6 +57,7 @@ def test_a_copy_that_is_old_when_it_comes_is_followed_by_the_log() -> None:
     assert laggard.machine.commands == leader.machine.commands
 
 
+@pytest.mark.slow
 def test_a_laggard_is_heard_while_it_waits() -> None:
     """Else a leader whose other followers are gone would believe itself cut off."""
     group, leader, laggard = _group_with_a_laggard()

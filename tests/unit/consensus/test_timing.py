@@ -117,6 +117,7 @@ def test_a_leader_gives_no_vote_and_takes_no_term_from_who_asks() -> None:
     assert member.raft.term == 1
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
 def test_a_leader_without_a_majority_steps_down_in_time(names: str) -> None:
     """Taken out by pysyncobj's own `leaderFallbackTimeout` of 30 s."""

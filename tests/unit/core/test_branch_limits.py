@@ -41,6 +41,7 @@ def test_branches_in_a_row(tables: MemoryTables) -> None:
     assert isinstance(fork(tables, names[-2], "beside"), ForkResult)
 
 
+@pytest.mark.slow
 def test_branches_of_one_agent(tables: MemoryTables) -> None:
     for number in range(limits.AGENT_BRANCHES - 1):  # `main` counts
         assert isinstance(fork(tables, MAIN, f"b{number}"), ForkResult)

@@ -41,6 +41,7 @@ SCRIPTS = sorted((Path(__file__).parents[2] / "recorded" / "core" / "database").
 INCREMENT = [Operation(OperationKind.INCREMENT, ("n",), b"1")]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
 def test_script(script, tmp_path):
     with closing(Database.open(tmp_path / "state.db")) as database:

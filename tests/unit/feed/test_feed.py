@@ -207,6 +207,7 @@ async def test_marks_while_a_long_stretch_is_not_wanted() -> None:
     assert MARK_AFTER_EVENTS <= first.cursor < first.cursor + MARK_AFTER_EVENTS <= second.cursor <= count
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("agent", ["a", "z"], ids=["wanted", "not wanted"])
 async def test_a_long_replay_lets_others_have_their_turn(agent: str) -> None:
     history = MemoryHistory([mutation(n) for n in range(1, 20_001)])

@@ -44,6 +44,7 @@ def test_a_disk_without_sockets_is_named(tmp_path: Path, monkeypatch: pytest.Mon
         run(tmp_path, SignOfLife(tmp_path), LogFile(tmp_path))
 
 
+@pytest.mark.slow
 def test_the_log_is_limited(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", FILL_LOG, str(tmp_path)], check=True)
     sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}

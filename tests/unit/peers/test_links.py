@@ -33,6 +33,7 @@ async def _send_paced(links: PeerLinks, peer_id: str, receiver: Recorder, count:
         await receiver.got(from_id, max(0, start - 1000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tcp", [False, True], ids=["grpc", "tcp"])
 async def test_three_nodes_exchange_ten_thousand_messages_in_order(*, tcp: bool) -> None:
     count = 10_000
@@ -145,6 +146,7 @@ async def test_a_peer_that_reads_nothing_overflows_by_bytes() -> None:
             await asyncio.wait({running})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tcp", [False, True], ids=["grpc", "tcp"])
 async def test_large_messages_go_alone_and_arrive(*, tcp: bool) -> None:
     async with serving("b", tcp=tcp) as b:

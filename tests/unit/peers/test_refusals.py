@@ -146,6 +146,7 @@ async def test_nothing_is_sent_to_a_peer_that_reads_an_older_version(monkeypatch
         assert b.recorder.received == {}
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("frame", "refusal"),
     [

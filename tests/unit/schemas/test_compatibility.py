@@ -226,6 +226,7 @@ def circle(links: int, name: str) -> JsonObject:
     return {"$defs": nodes, "$ref": f"#/$defs/{name}0"}
 
 
+@pytest.mark.slow
 def test_what_is_too_deep_or_too_much_is_not_shown_and_said_so() -> None:
     """Two circles meet in the same pair after so many steps as the product of their lengths."""
     assert incompatibilities(circle(9, "a"), circle(10, "b")) == []

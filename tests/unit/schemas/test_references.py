@@ -53,6 +53,7 @@ def is_admitted(document: JsonObject) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_the_json_schema_test_suite_is_judged_right() -> None:
     """Each case is judged right, or needs a schema from the network and is refused with the place of the reference."""
     judged = refused = 0

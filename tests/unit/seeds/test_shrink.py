@@ -56,6 +56,7 @@ def test_the_bound_holds_and_what_is_left_still_fails() -> None:
     assert sum(left) >= 2000
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("nodes", [["a"], ["a", "b", "c"], list("abcde")])
 def test_a_script_is_the_seeds_alone_and_survives_being_written_down(nodes: list[str], tmp_path: Path) -> None:
     kinds: set[str] = set()

@@ -121,6 +121,7 @@ def test_a_cut_holds_back_and_a_mend_brings_it_late_in_order(world: World) -> No
     world.run(scenario)
 
 
+@pytest.mark.slow(keep=2)
 def test_a_cut_one_way_lets_the_other_pass(world: World) -> None:
     async def scenario(world: World) -> None:
         connection, mine, theirs = await _connected(world)

@@ -48,6 +48,7 @@ async def download(sender, sender_keys, target, shows):
         return fetched, database_key(database.path) if sender_keys else None
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("receiver_encrypts", [False, True])
 @pytest.mark.parametrize("sender_encrypts", [False, True])
 async def test_a_copy_gets_the_key_of_its_receiver(tmp_path, shows, sender_encrypts, receiver_encrypts):
@@ -66,6 +67,7 @@ async def test_a_copy_gets_the_key_of_its_receiver(tmp_path, shows, sender_encry
     assert bool(files_with(SECRET, folder)) != receiver_encrypts
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("wrong", ["key", "salt", "none", "page"])
 async def test_a_copy_that_its_key_does_not_open_is_not_staged(tmp_path, shows, wrong):
     incoming = tmp_path / f"{INCOMING_PREFIX}1"

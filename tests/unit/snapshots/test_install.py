@@ -299,6 +299,7 @@ def test_a_damaged_state_is_put_away_and_a_new_one_begun(tmp_path: Path, killed:
     journal.close()
 
 
+@pytest.mark.slow
 def test_a_crash_while_a_state_is_put_away(tmp_path: Path, killed: Path) -> None:
     """What is left is the old state or none: never one with the write-ahead log of another."""
     found = set()

@@ -58,6 +58,7 @@ async def _failure(endpoint: str, target: Path, **how: object) -> SnapshotError:
     return raised.value
 
 
+@pytest.mark.slow
 async def test_a_large_snapshot_arrives_while_messages_flow(folder: Path) -> None:
     source, recorder, told = _source(folder, LARGE_BYTES), Recorder(), list[tuple[int, int]]()
     async with serving("b", source=source) as b, linked(local("a"), {"b": b.endpoint}, recorder) as links:
@@ -184,6 +185,7 @@ def _spoiled() -> dict[str, tuple[list[SnapshotPart], str]]:
     }
 
 
+@pytest.mark.slow(keep=6)
 @pytest.mark.parametrize("how", _spoiled())
 async def test_a_bad_snapshot_is_not_taken(folder: Path, how: str) -> None:
     parts, why = _spoiled()[how]
@@ -274,6 +276,7 @@ async def test_a_stopping_node_gives_none(folder: Path) -> None:
         assert len(source.asked) == 1
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("when", ["while the copy is made", "in the middle"])
 async def test_a_cancelled_fetch_leaves_nothing(folder: Path, when: str) -> None:
     source, target = _source(folder, LARGE_BYTES, held=when == "while the copy is made"), folder / "fetched"

@@ -47,6 +47,7 @@ def test_after_a_restart(tmp_path, caplog):
     assert not logged(caplog, "audit_files_changed")
 
 
+@pytest.mark.slow
 def test_after_kills_and_while_it_is_verified(tmp_path):
     for rounds in (30, 150, 70):
         command = [sys.executable, "-c", WRITER, tmp_path, str(rounds)]

@@ -100,6 +100,7 @@ def test_all_kinds_of_changes_of_any_byte_are_found(folder):
     every_byte_matters(folder, changes)
 
 
+@pytest.mark.slow
 def test_any_removed_repeated_or_moved_line_is_found(folder):
     known = [head(folder)]
     placed = [(path, line) for path in paths(folder) for line in path.read_bytes().splitlines(keepends=True)]

@@ -42,6 +42,7 @@ async def test_several_mutations_are_one_append_of_the_pipeline() -> None:
         assert [item.mutation.kind for item in started[0].history.of("migrator")] == ["state"] * 3 + ["note"]
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(8))
 async def test_a_pipeline_that_breaks_anywhere_is_whole_and_in_order(seed: int) -> None:
     rng = Random(seed)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tallystick import Observed, ObservedContext, ObservedLog
 from tallystick._model.cursor import Cursor
 from tallystick.causality.read_tracker import (
@@ -108,6 +110,7 @@ def test_a_new_agent_of_the_name_and_one_that_is_gone() -> None:
     assert not observing.all()
 
 
+@pytest.mark.slow
 def test_everything_is_bounded() -> None:
     observing = ReadTracker(is_on=True)
     for number in range(LOGS_KEPT + 5):

@@ -47,6 +47,7 @@ def test_a_stored_document_is_shown_as_the_open_one() -> None:
     assert as_json(desk.doc.get_update()) == desk.views.to_json()
 
 
+@pytest.mark.slow
 def test_a_loop_over_a_large_board_or_map_takes_no_quadratic_time() -> None:
     desk = Desk()
     board = desk.views.board("tasks")

@@ -79,6 +79,7 @@ def content(desk: Desk) -> JSON:
     return {name: value for name, value in shown.items() if value not in ({}, [], "", None, 0)}
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(40))
 def test_undo_and_redo_give_exactly_what_was_there(seed: int) -> None:
     rng, desk = Random(seed), Desk()
@@ -108,6 +109,7 @@ def test_undo_and_redo_give_exactly_what_was_there(seed: int) -> None:
         assert content(desk) == states[at]
 
 
+@pytest.mark.slow(keep=3)
 @pytest.mark.parametrize("seed", range(40))
 def test_replicas_that_edit_undo_and_fail_become_equal(seed: int) -> None:
     rng = Random(seed)

@@ -58,6 +58,7 @@ def test_applied_it_gives_the_second(before: JSON, after: JSON) -> None:
     assert bool(changes) != same(before, after)
 
 
+@pytest.mark.slow
 @given(DOCUMENTS)
 def test_nothing_changed_is_no_change(document: JSON) -> None:
     assert diff(document, copy.deepcopy(document)) == []

@@ -31,12 +31,14 @@ def applied(state: JSON, made: list[Operation]) -> JSON:
     return state
 
 
+@pytest.mark.slow
 @given(DOCUMENTS, DOCUMENTS)
 @settings(deadline=None)
 def test_the_operations_of_a_difference_lead_from_the_one_to_the_other(before: JSON, after: JSON) -> None:
     assert same(applied(before, operations(before, diff(before, after))), after)
 
 
+@pytest.mark.slow
 @given(DOCUMENTS, DOCUMENTS, st.integers(34, 60))
 @settings(deadline=None)
 def test_what_is_too_large_for_a_mutation_comes_in_member_by_member(before: JSON, after: JSON, limit: int) -> None:
@@ -66,6 +68,7 @@ def test_exchanging_the_sides_exchanges_nothing_else(base: JSON, ours: JSON, the
         assert same(here.value, there.value)
 
 
+@pytest.mark.slow
 @given(DOCUMENTS, DOCUMENTS, DOCUMENTS)
 @settings(deadline=None)
 def test_a_resolver_leaves_no_conflict_and_is_asked_for_each(base: JSON, ours: JSON, theirs: JSON) -> None:

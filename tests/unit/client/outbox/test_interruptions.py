@@ -281,6 +281,7 @@ async def test_nothing_more_is_sent_once_it_went_offline(tmp_path: Path) -> None
         assert log.seq == 5
 
 
+@pytest.mark.slow
 async def test_entries_are_sent_together(tmp_path: Path) -> None:
     log = Log()
     async with opened(log, tmp_path) as box:
@@ -295,6 +296,7 @@ async def test_entries_are_sent_together(tmp_path: Path) -> None:
         assert report.is_clean and box.state == log.state == {"n": 300} and box.seq == log.seq == 601
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("bad", [{0}, {41}, {99}, {3, 4, 60}])
 async def test_of_entries_that_are_sent_together_only_the_one_that_does_not_fit_is_refused(
     tmp_path: Path, bad: set[int]
@@ -390,6 +392,7 @@ async def test_decided_entries_make_room(tmp_path: Path, monkeypatch: pytest.Mon
         assert log.state == box.state == {"n": 39}
 
 
+@pytest.mark.slow
 async def test_the_file_is_written_anew_though_something_always_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,6 +83,7 @@ def test_a_format_of_another_version_is_refused(tmp_path: Path, monkeypatch: pyt
         pass
 
 
+@pytest.mark.slow
 def test_an_append_costs_the_same_beside_a_large_state(tmp_path: Path) -> None:
     def cost_s(name: str, size_bytes: int) -> float:
         taken = []
@@ -182,6 +183,7 @@ def test_the_schema_version_of_a_base_is_unknown_once_an_older_client_wrote_anot
             assert file.base() == Base(seq, state, None)
 
 
+@pytest.mark.slow
 def test_what_is_not_what_was_written_is_found_out(tmp_path: Path) -> None:
     path = tmp_path / "a.outbox"
     with opened(path) as file:

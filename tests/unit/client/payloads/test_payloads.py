@@ -47,6 +47,7 @@ def test_a_manifest_is_canonical_and_believed_only_for_its_payload() -> None:
         unpack(pack([Chunk(chunks[0].hash, 4)]), id_of(manifest))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("size_bytes", [0, 1, 20_000, len(CONTENT)])
 async def test_what_was_put_is_got(size_bytes: int, tmp_path: Path) -> None:
     content = CONTENT[:size_bytes]
@@ -155,6 +156,7 @@ async def test_a_payload_of_too_many_bytes_is_refused_before_it_is_sent_whole(mo
         assert caught.value.reason is Reason.PAYLOAD_QUOTA
 
 
+@pytest.mark.slow
 async def test_what_was_collected_in_between_is_put_once_more_if_it_can_be_read_again() -> None:
     async def once() -> AsyncIterator[bytes]:
         yield CONTENT
@@ -171,6 +173,7 @@ async def test_what_was_collected_in_between_is_put_once_more_if_it_can_be_read_
             await client.payloads.put(CONTENT)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("fault", ["break", "spoil", "end"])
 async def test_a_stream_that_fails_is_begun_again_behind_the_last_whole_chunk(fault: str) -> None:
     async with payload_nodes(2) as (client, nodes):

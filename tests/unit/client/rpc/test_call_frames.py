@@ -168,6 +168,7 @@ def test_a_key_that_needs_a_password_is_not_asked_for_at_the_terminal() -> None:
     assert ssl_context(TLS(ca=b"no certificate")) is None
 
 
+@pytest.mark.slow
 async def test_a_client_that_reads_no_answers_is_not_read_from(monkeypatch) -> None:
     async with serving() as it:
         await over_tcp(it)

@@ -175,6 +175,7 @@ async def test_an_idle_stream_ends_and_another_follows(serving, monkeypatch: pyt
         assert await it.call(b"y", timeout=TIMEOUT_S) == b"<y>"
 
 
+@pytest.mark.slow
 async def test_a_client_with_thousands_of_calls_leaves_others_their_share(serving) -> None:
     async with serving(max_calls=300) as it, call_server.another_client(it) as other:
         greedy = [asyncio.ensure_future(it.call(b"wait", timeout=TIMEOUT_S)) for _ in range(3000)]
@@ -276,6 +277,7 @@ async def test_a_second_call_of_one_id_is_refused(serving) -> None:
         await until(lambda: it.limit._calls == 0)
 
 
+@pytest.mark.slow
 async def test_no_calls_are_read_from_a_stream_whose_answers_are_not(monkeypatch) -> None:
     monkeypatch.setattr(limits, "MAX_RESULTS", 4)
     request, count = bytes(limits.PART_BYTES - 2), 400

@@ -27,6 +27,7 @@ def test_the_runs_of_a_function_count_down() -> None:
     assert identity.run_identity(support, [2]) != prefix
 
 
+@pytest.mark.slow
 def test_a_program_and_its_module_have_the_same_names(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "bot.py").write_text(

@@ -165,6 +165,7 @@ def test_what_is_not_json_is_refused_in_a_long_list() -> None:
         Chat({"values": [None] * 40}).step(lambda state: state["values"].__setitem__(3, float("nan")))
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_any_changes_of_long_lists_and_objects_are_stored_exactly(seed: int) -> None:
     rng = random.Random(seed)

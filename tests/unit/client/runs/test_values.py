@@ -85,6 +85,7 @@ def test_a_value_that_contains_itself_is_refused() -> None:
         to_json(loop)
 
 
+@pytest.mark.slow
 def test_digests_are_equal_in_every_process() -> None:
     program = (
         "from tallystick._model.digests import digest_of\n"

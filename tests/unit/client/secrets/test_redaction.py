@@ -152,6 +152,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(result=VALUES)
 async def test_a_result_comes_back_as_it_was_with_its_own_references_unresolved(guard, result):

@@ -174,6 +174,7 @@ async def test_engines_that_would_lose_or_keep_keys_are_refused(vault, secrets_w
         assert await reason_of(secrets.seal(1, subject=ANNA)) == Reason.SUBJECT_KEYS_UNAVAILABLE
 
 
+@pytest.mark.slow
 async def test_vault_keeps_no_version_and_needs_the_documented_rights(vault, secrets_with):
     rights = {"secret/data/rights/*": ["read", "create"]}
     writer = secrets_with(in_vault(vault, path="rights", token=vault.token_for(rights)))

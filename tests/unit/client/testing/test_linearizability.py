@@ -155,6 +155,7 @@ def test_ten_thousand_operations_of_ten_clients(undecided_share: float) -> None:
     assert report.checked == len(history)
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_one_wrong_read_in_many_operations_is_found_and_shown(seed: int) -> None:
     history = right_history(seed, 1_500, clients=8, keys=3, undecided_share=0.01)

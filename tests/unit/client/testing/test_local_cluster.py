@@ -156,6 +156,7 @@ async def test_an_outgoing_proxy_stops_while_a_request_is_incomplete() -> None:
         assert await asked == b""
 
 
+@pytest.mark.slow
 def test_no_two_clusters_get_the_same_port() -> None:
     program = """
 from tallystick.testing.ports import FreeAddresses
@@ -389,6 +390,7 @@ def test_the_blocking_cluster_has_all_of_the_asyncio_one() -> None:
             assert list(inspect.signature(member).parameters) == list(inspect.signature(twin).parameters), name
 
 
+@pytest.mark.slow
 def test_the_plugin_loads_nothing_that_starts_nodes() -> None:
     code = "import sys, tallystick.testing.pytest_plugin as p; print([m for m in sys.modules if 'testing.' in m])"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60).stdout

@@ -110,6 +110,7 @@ def test_nothing_wanted_nothing_received_is_a_pass() -> None:
     assert check_watch(LOG, [_stream(cursor=6)], wanted=lambda _: False)
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(LOG), max_size=6), st.integers(0, 6))
 @settings(max_examples=300, deadline=None)
 def test_only_the_log_itself_passes(events: list[Event], after: int) -> None:

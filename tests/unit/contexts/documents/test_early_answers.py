@@ -113,6 +113,7 @@ def main(folder: str) -> None:
     asker.desk.handle([merge_request(Replica(FIRST + 1).set("theirs", 1), origin=PEER)], tell)
 
 
+@pytest.mark.slow
 def test_kill_between_telling_and_the_commit_leaves_a_log_without_a_gap(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.unit.contexts.documents.test_early_answers", str(tmp_path)]
     died = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

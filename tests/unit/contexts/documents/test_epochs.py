@@ -97,6 +97,7 @@ CHANGES: dict[str, Callable[[Replica], object]] = {
 }
 
 
+@pytest.mark.slow(keep=4)
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_late_edit_is_made_in_the_new_epoch(asker: Asker, name: str) -> None:
     replica = filled()

@@ -338,6 +338,7 @@ def test_content_that_pycrdt_reads_differently_is_copied(nodes, monkeypatch):
     assert (content(base)[0], seal.sealed_of(base).renumbering) == ({"a": 1}, None)
 
 
+@pytest.mark.slow
 def test_late_updates_with_changed_bytes_are_refused_or_leave_a_document_that_loads(nodes):
     rng, (node, _) = random.Random(1), nodes
     first = Replica()

@@ -99,6 +99,7 @@ def _render_characters_in_a_list(folder: str, answers: multiprocessing.Queue[byt
     answers.put(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "expected"),
     [

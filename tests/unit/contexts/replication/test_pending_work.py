@@ -407,6 +407,7 @@ async def test_equal_nodes_compare_in_a_kilobyte_and_one_difference_costs_kiloby
     assert theirs.size_bytes < 8 * 1024
 
 
+@pytest.mark.slow
 async def test_what_one_comparison_finds_is_bounded_and_the_next_finds_others() -> None:
     theirs = Node({document(number): bytes([1]) * 16 for number in range(2000)})
     rng = random.Random(7)

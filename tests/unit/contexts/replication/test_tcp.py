@@ -113,6 +113,7 @@ class Slow(FakeDocuments):
         return await super().merge(document, merge)
 
 
+@pytest.mark.slow
 async def test_no_more_is_read_while_edits_wait_to_be_merged() -> None:
     """What a slow worker has not merged stays with the sender, which bounds it, and the connection holds."""
     documents = Slow()

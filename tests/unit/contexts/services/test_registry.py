@@ -115,6 +115,7 @@ async def test_a_seed_is_the_base_of_the_first_epoch(stage: Stage) -> None:
     assert stage.machine.position == 1
 
 
+@pytest.mark.slow(keep=3)
 @pytest.mark.parametrize(
     ("schema", "seed", "reason", "field"),
     [

@@ -422,6 +422,7 @@ async def test_a_client_that_has_said_all_gets_its_acks_before_the_end() -> None
     assert len(on.hub.audience) == 0
 
 
+@pytest.mark.slow
 async def test_the_window_holds_back_a_client_that_sends_faster_than_is_merged() -> None:
     async with stage() as on, Stream(on) as ann:
         on.port.hold = asyncio.Event()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pycrdt import Doc, Snapshot
@@ -27,6 +28,7 @@ def known_deletes(doc: Doc[Any]) -> dict[int, Ranges]:
     return {writer: deletions.normalize(ranges) for writer, ranges in found.items()}
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.integers(min_value=0, max_value=2**32), st.integers(min_value=1, max_value=40))
 def test_each_edit_is_admitted_and_foretells_the_document(seed: int, edits: int) -> None:
@@ -78,6 +80,7 @@ def ids(ranges: Ranges) -> set[int]:
     return {clock for start, end in ranges for clock in range(start, end)}
 
 
+@pytest.mark.slow
 @given(ranges_of, ranges_of)
 def test_deletions_are_sets_of_ids(first: list[tuple[int, int]], second: list[tuple[int, int]]) -> None:
     mine = deletions.normalize((start, start + length) for start, length in first)
@@ -95,6 +98,7 @@ def test_deletions_are_sets_of_ids(first: list[tuple[int, int]], second: list[tu
 vectors = st.dictionaries(st.integers(0, 2**53 - 1), st.integers(1, 2**31 - 1), max_size=6)
 
 
+@pytest.mark.slow
 @given(vectors, vectors)
 def test_state_vectors_merge_and_cover(first: dict[int, int], second: dict[int, int]) -> None:
     merged = state_vectors.merge(first, second)

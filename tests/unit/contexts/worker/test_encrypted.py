@@ -66,6 +66,7 @@ async def test_documents_and_their_copy_are_encrypted_also_after_a_crash(tmp_pat
         check_copy(tmp_path / "copy")
 
 
+@pytest.mark.slow
 async def test_documents_with_another_key_stop_the_node_and_are_not_renamed(tmp_path):
     crashed_database(tmp_path / "contexts.db", OLD)
     before = content(tmp_path)

@@ -35,6 +35,7 @@ async def down(supervisor: Supervisor, request: Request) -> None:
     assert caught.value.reason is Reason.WORKER_DOWN
 
 
+@pytest.mark.slow
 async def test_answers_in_order_and_in_batches(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         updates = [b"u%d" % number for number in range(500)]
@@ -45,6 +46,7 @@ async def test_answers_in_order_and_in_batches(tmp_path: Path) -> None:
         assert supervisor.status.request_bytes == 0
 
 
+@pytest.mark.slow
 async def test_a_refusal_is_raised_as_its_reason_says(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         request = Request()
@@ -54,12 +56,14 @@ async def test_a_refusal_is_raised_as_its_reason_says(tmp_path: Path) -> None:
         assert caught.value.reason is Reason.CONTEXT_NOT_FOUND
 
 
+@pytest.mark.slow
 async def test_large_answers_come_whole(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         answers = await asyncio.gather(*(supervisor.ask(diff(state_vector=b"much")) for _ in range(40)))
         assert {len(answer.data.data) for answer in answers} == {DATA_BYTES}
 
 
+@pytest.mark.slow
 async def test_too_much_at_once_is_refused_and_the_rest_answered(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         asked = [asyncio.ensure_future(supervisor.ask(merge(b"u%d" % n))) for n in range(WORKER_REQUESTS + 10)]
@@ -78,6 +82,7 @@ async def test_bytes_under_way_are_bounded(tmp_path: Path) -> None:
         assert 8 <= len(refused) <= 10
 
 
+@pytest.mark.slow
 async def test_who_no_longer_waits_takes_no_room(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         asked = asyncio.ensure_future(supervisor.ask(merge(b"left")))
@@ -88,6 +93,7 @@ async def test_who_no_longer_waits_takes_no_room(tmp_path: Path) -> None:
         assert supervisor.status.requests == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSEGV])
 async def test_a_killed_worker_is_started_again(tmp_path: Path, number: signal.Signals) -> None:
     async with running(tmp_path) as supervisor:
@@ -101,6 +107,7 @@ async def test_a_killed_worker_is_started_again(tmp_path: Path, number: signal.S
         assert supervisor.status.set_aside == 0
 
 
+@pytest.mark.slow
 async def test_what_is_under_way_fails_when_the_worker_dies(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         asked = [asyncio.ensure_future(down(supervisor, merge(update))) for update in (b"stall", b"next")]
@@ -154,6 +161,7 @@ async def test_sigkill_alone_convicts_nobody_until_it_happens_again_and_again(tm
         assert supervisor.status.set_aside == 1
 
 
+@pytest.mark.slow
 async def test_a_document_that_kills_when_read_is_refused_until_it_is_forgotten(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         await down(supervisor, merge(b"innocent", BAD_DOCUMENT))
@@ -193,6 +201,7 @@ async def test_a_worker_that_spins_is_killed_and_what_it_spins_at_refused(tmp_pa
         await up_again(supervisor, 2)
 
 
+@pytest.mark.slow
 async def test_a_worker_that_stalls_is_killed_but_its_update_may_be_innocent(tmp_path: Path) -> None:
     async with running(tmp_path, silent_s=0.5) as supervisor:
         for death in (1, 2):
@@ -201,6 +210,7 @@ async def test_a_worker_that_stalls_is_killed_but_its_update_may_be_innocent(tmp
         assert supervisor.status.set_aside == 0
 
 
+@pytest.mark.slow
 async def test_a_clean_end_answers_what_was_asked(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         asked = [asyncio.ensure_future(supervisor.ask(merge(b"u%d" % number))) for number in range(50)]
@@ -211,6 +221,7 @@ async def test_a_clean_end_answers_what_was_asked(tmp_path: Path) -> None:
     assert caught.value.reason is Reason.STOPPING
 
 
+@pytest.mark.slow
 async def test_a_worker_outlives_signals_meant_for_its_node(tmp_path: Path) -> None:
     async with running(tmp_path) as supervisor:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -219,6 +230,7 @@ async def test_a_worker_outlives_signals_meant_for_its_node(tmp_path: Path) -> N
         assert supervisor.status.restarts == 0
 
 
+@pytest.mark.slow
 async def test_damage_is_put_aside_where_others_have_the_documents(tmp_path: Path) -> None:
     (tmp_path / DAMAGED).touch()
     async with running(tmp_path) as supervisor:
@@ -226,6 +238,7 @@ async def test_damage_is_put_aside_where_others_have_the_documents(tmp_path: Pat
     assert (tmp_path / "damaged.aside").exists()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize(
     ("name", "has_peers", "error"), [(DAMAGED, False, DatabaseDamagedError), (NEWER, True, UnknownFormatError)]
 )
@@ -238,6 +251,7 @@ async def test_what_cannot_be_opened_ends_the_node(
             pass
 
 
+@pytest.mark.slow
 async def test_a_worker_dies_with_its_node(tmp_path: Path) -> None:
     holder = await asyncio.create_subprocess_exec(
         sys.executable,

@@ -103,6 +103,7 @@ def test_no_answered_merge_is_lost_by_kills(tmp_path: Path) -> None:
     on_uvloop(scenario)
 
 
+@pytest.mark.slow
 def test_what_would_kill_the_process_is_refused_before_that(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path, command=REAL) as supervisor:
@@ -115,6 +116,7 @@ def test_what_would_kill_the_process_is_refused_before_that(tmp_path: Path) -> N
     on_uvloop(scenario)
 
 
+@pytest.mark.slow
 def test_a_database_that_is_none_is_put_aside_and_begun_anew(tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "contexts.db").write_bytes(b"no database at all " * 500)
@@ -162,6 +164,7 @@ def test_a_worker_waits_for_one_that_is_not_quite_gone(tmp_path: Path) -> None:
     on_uvloop(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(24))
 def test_it_can_be_cancelled_wherever_its_worker_is_on_its_way(tmp_path: Path, turns: int) -> None:
     """Some turns of the loop after it began: while the process is made, while its wire is, before it says a word."""

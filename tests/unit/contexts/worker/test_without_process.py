@@ -201,6 +201,7 @@ def test_what_else_is_in_the_folder_is_nobodys_sum(tmp_path: Path) -> None:
     assert len(kept.sums()) == 1
 
 
+@pytest.mark.slow
 def test_the_worker_loads_no_grpc_and_no_event_loop() -> None:
     import subprocess
     import sys

@@ -38,6 +38,7 @@ def client(store: str) -> Any:
     return boto3.client("s3", endpoint_url=store, region_name="us-east-1")
 
 
+@pytest.mark.slow
 async def test_what_was_put_is_in_the_bucket(store: str) -> None:
     client(store).create_bucket(Bucket=BUCKET)
     archive = S3Archive(S3Location(BUCKET, "team/a", store, "us-east-1"))
@@ -51,6 +52,7 @@ async def test_what_was_put_is_in_the_bucket(store: str) -> None:
     assert sorted(keys) == [NAME, f"team/a/{NAME}"]
 
 
+@pytest.mark.slow
 async def test_a_bucket_that_is_not_there_is_said(store: str) -> None:
     with pytest.raises(ArchiveError, match="NoSuchBucket"):
         await S3Archive(S3Location("nowhere", "", store, "us-east-1")).put(NAME, b"x")

@@ -64,6 +64,7 @@ def killed(tmp_path_factory):
     return root
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("direction", DIRECTIONS)
 def test_a_killed_conversion_loses_nothing_and_continues(killed, tmp_path, direction, step):

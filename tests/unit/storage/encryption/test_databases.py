@@ -197,6 +197,7 @@ def test_a_changed_byte_in_any_page_of_a_long_value_is_damage(tmp_path, is_conve
             Database.open(path).close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [61, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("name", ["db", "db-wal"])
 def test_a_changed_byte_never_gives_other_content(tmp_path, name, step):

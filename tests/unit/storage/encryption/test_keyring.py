@@ -111,6 +111,7 @@ def test_a_master_key_that_cannot_unwrap_is_refused_before_use(recovery_files):
         Keyring.new([read_public_half(recovery_files[1])], NOW)
 
 
+@pytest.mark.slow
 def test_a_changed_keyring_never_gives_another_key(path, master):
     key, good = written(path, [master]).data_keys.newest, path.read_bytes()
     for at in range(len(good)):

@@ -14,6 +14,7 @@ from tallystick_node.storage.state.sql_schema import open_sql
 from tests.unit.storage.state.helpers import append, apply_each, set_op
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_the_copy_has_all_tables_as_of_one_moment(tmp_path, data_keys, monkeypatch, is_encrypted):
     monkeypatch.setattr(sqlite, "_STEPS_PER_CHECK", 50)

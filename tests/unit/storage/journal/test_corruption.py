@@ -75,6 +75,7 @@ def test_opening_refuses_or_gives_what_was_acknowledged(change: str) -> None:
     assert refused > 800
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("change", CHANGES)
 def test_reading_refuses_or_gives_what_was_acknowledged(change: str) -> None:
     """The journal is open, and its disk changes under it."""

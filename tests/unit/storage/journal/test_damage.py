@@ -130,6 +130,7 @@ def torn_at_any_length(files: FileSystem, folder: Path, overwrite: Callable[[Pat
         journal.close()
 
 
+@pytest.mark.slow(keep=1)
 def test_a_tail_torn_at_any_length_is_cut(tmp_path: Path) -> None:
     def overwrite(path: Path, data: bytes) -> None:
         path.write_bytes(data)

@@ -224,6 +224,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 @ONCE
 def test_what_was_acknowledged_survives_kill_9(tmp_path: Path) -> None:
     acknowledged = 0
@@ -291,6 +292,7 @@ def act(rng: random.Random, journal: Journal, model: Model, term: int) -> None:
     model.acknowledged()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("holes", [False, True])
 @pytest.mark.parametrize("seed", range(20))
 def test_power_cuts_lose_nothing_acknowledged(seed: int, holes: bool) -> None:
@@ -319,6 +321,7 @@ def test_power_cuts_lose_nothing_acknowledged(seed: int, holes: bool) -> None:
         model.check(journal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encrypted", "seed"), [*((False, seed) for seed in range(6)), (True, 0), (True, 2)], indirect=["encrypted"]
 )

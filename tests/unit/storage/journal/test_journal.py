@@ -252,6 +252,7 @@ def test_a_large_backlog_is_flushed_in_parts(tmp_path: Path, monkeypatch: pytest
     assert content(reopen(journal, tmp_path)) == before
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("seed", range(5))
 def test_appending_while_a_thread_flushes(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

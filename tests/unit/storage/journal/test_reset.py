@@ -180,6 +180,7 @@ def test_a_full_disk_and_then_room(tmp_path: Path) -> None:
     reopened.close()
 
 
+@pytest.mark.slow(keep=2)
 @PLACES
 @pytest.mark.parametrize("seed", range(12))
 def test_power_cut_at_every_step(index: int, seed: int) -> None:
@@ -225,6 +226,7 @@ def _written_by_a_restart(index: int) -> tuple[MemoryFiles, Path, Content]:
     return files, files.paths()[-1], before
 
 
+@pytest.mark.slow
 @PLACES
 def test_every_prefix_of_what_it_writes(index: int, encrypted: bool) -> None:
     files, new, before = _written_by_a_restart(index)
@@ -261,6 +263,7 @@ def test_whatever_is_removed_of_the_old_segments_and_in_whatever_order() -> None
             assert twin.paths() == [new]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [lambda byte: byte ^ 1, lambda byte: byte ^ 0x80, lambda byte: byte ^ 0xFF])
 def test_a_void_segment_may_be_damaged(change: Callable[[int], int]) -> None:
     files, new, _ = _written_by_a_restart(20)

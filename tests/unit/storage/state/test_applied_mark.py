@@ -85,6 +85,7 @@ def test_a_damaged_record_is_ignored(killed: Path, damage: object) -> None:
     assert applied_at_start(killed) == 0
 
 
+@pytest.mark.slow
 def test_an_entry_far_ahead_waits_for_a_leader(tmp_path: Path) -> None:
     with (
         closing(Journal.open(RealFiles(), tmp_path / "journal")) as journal,

@@ -53,6 +53,7 @@ def test_no_commit_begins_the_write_ahead_log_anew(database: Database, thread: T
     assert salts(database) == before
 
 
+@pytest.mark.slow
 def test_checkpoints_get_on_beside_commits(database: Database, thread: ThreadPoolExecutor) -> None:
     before, durable = salts(database), set()
     for _ in range(40):

@@ -15,6 +15,7 @@ from tests.unit.storage.state.helpers import START_MS, append, apply_each, check
 COUNT = 100
 
 
+@pytest.mark.slow
 def test_states_that_stay_are_made_one_of_the_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each mutation is gone through once, however many points of the log are pinned."""
     database = Database.open(tmp_path / "one.db", state_cache_bytes=2**20)

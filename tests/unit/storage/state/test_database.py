@@ -114,6 +114,7 @@ def test_pages_are_bounded_by_bytes_and_never_empty(database: Database) -> None:
     assert limits.PAGE_BYTES - 200_000 < sum(len(event.raw) for event in page.items) <= limits.PAGE_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [300, 20_000])
 def test_reading_replays_no_more_for_a_long_log(tmp_path: Path, count: int) -> None:
     path = tmp_path / "state.db"
@@ -131,6 +132,7 @@ def test_reading_replays_no_more_for_a_long_log(tmp_path: Path, count: int) -> N
     database.close()
 
 
+@pytest.mark.slow
 def test_snapshots_cost_no_more_than_the_log(database: Database) -> None:
     apply_each(database, append([set_op("/big", '"' + "x" * 400_000 + '"')]))
     for _ in range(60):
@@ -142,6 +144,7 @@ def test_snapshots_cost_no_more_than_the_log(database: Database) -> None:
     assert snapshot_bytes <= log.log_bytes + 256 * log.seq + 2 * log.state_bytes
 
 
+@pytest.mark.slow
 def test_a_state_that_only_grows_has_one_snapshot(database: Database) -> None:
     said = '"' + "x" * 2000 + '"'
     for _ in range(20):
@@ -173,6 +176,7 @@ def test_the_hash_chain_holds_over_the_stored_rows(database: Database) -> None:
         assert chained == stored
 
 
+@pytest.mark.slow
 def test_keys_are_remembered_within_a_bound(database: Database) -> None:
     total = limits.KEYS_REMEMBERED + limits.KEYS_PRUNE_STEP
     apply_many(database, [append([set_op("/n", "1")], key=f"k{number}") for number in range(total)])
@@ -217,6 +221,7 @@ def test_a_deletion_takes_everything_but_itself(database: Database) -> None:
     assert database.reads.agent_count == 2
 
 
+@pytest.mark.slow
 def test_the_state_has_a_quota(database: Database) -> None:
     piece = '"' + "x" * 1_000_000 + '"'
     outcomes = [apply_each(database, append([set_op(f"/p{number}", piece)]))[0].outcome for number in range(17)]
@@ -273,6 +278,7 @@ def test_an_open_read_holds_the_durable_index_back(database: Database) -> None:
     assert database.durable_index == 2
 
 
+@pytest.mark.slow
 def test_checkpoints_run_beside_applies(database: Database) -> None:
     failures: list[Exception] = []
     stopping = threading.Event()

@@ -95,6 +95,7 @@ def _read_all(path: Path) -> list[object]:
         database.close()
 
 
+@pytest.mark.slow
 def test_flipped_bytes_are_damage_or_nothing_but_never_a_bare_sqlite_error(tmp_path: Path) -> None:
     original = tmp_path / "state.db"
     _filled(original)

@@ -46,6 +46,7 @@ def opened(path: Path, command: Command) -> tuple[Database, int, int]:
     return database, before, database.position
 
 
+@pytest.mark.slow(keep=3)
 @pytest.mark.parametrize("kind", OF_AGENT)
 def test_an_event_of_an_agent_is_found_by_its_name_and_prefix(tmp_path: Path, kind: str) -> None:
     database, before, after = opened(tmp_path, OF_AGENT[kind])

@@ -93,6 +93,7 @@ def test_a_copy_is_the_state_at_its_index(database: Database, tmp_path: Path) ->
     twin.close()
 
 
+@pytest.mark.slow
 def test_applies_and_checkpoints_go_on_beside_a_copy(
     database: Database, tmp_path: Path, gate: Gate, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +116,7 @@ def test_applies_and_checkpoints_go_on_beside_a_copy(
     assert database.wal_bytes <= FRAME_BYTES
 
 
+@pytest.mark.slow
 def test_a_copy_made_while_others_apply_is_of_one_index(
     database: Database, tmp_path: Path, threads: ThreadPoolExecutor
 ) -> None:

@@ -29,6 +29,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("case", CASES)
 def test_a_copy_lacks_events_unless_it_has_or_removed_them(case, tmp_path):
     own_commands, other_commands, is_lost = CASES[case]

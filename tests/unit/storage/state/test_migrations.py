@@ -80,6 +80,7 @@ def filled(path: Path) -> None:
     database.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", FORMATS)
 def test_an_older_format_becomes_what_this_build_would_have_written(tmp_path: Path, number: int) -> None:
     twin, path = tmp_path / "twin.db", tmp_path / "state.db"
@@ -108,6 +109,7 @@ def test_an_older_format_becomes_what_this_build_would_have_written(tmp_path: Pa
     Database.open(path).close()
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("number", FORMATS)
 def test_an_empty_database_of_an_older_format(tmp_path: Path, number: int) -> None:
     path = tmp_path / "state.db"
@@ -130,6 +132,7 @@ def test_an_empty_database_of_an_older_format(tmp_path: Path, number: int) -> No
     database.close()
 
 
+@pytest.mark.slow
 def test_no_room_to_migrate_leaves_the_old_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "state.db"
     filled(path)
@@ -145,6 +148,7 @@ def test_no_room_to_migrate_leaves_the_old_database(tmp_path: Path, monkeypatch:
     database.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claimed", [0, 1, 2, 3])
 def test_a_wrong_format_is_damage(tmp_path: Path, claimed: int) -> None:
     path = tmp_path / "state.db"

@@ -111,6 +111,7 @@ def test_results_are_those_of_completed_steps_page_by_page(tmp_path: Path) -> No
     database.close()
 
 
+@pytest.mark.slow(keep=3)
 @pytest.mark.parametrize(
     "damage",
     [

@@ -119,6 +119,7 @@ def test_the_format_changes_only_with_the_first_row(store):
     assert store.database._sql.format == workflows.WORKFLOWS_FORMAT
 
 
+@pytest.mark.slow(keep=1)
 @pytest.mark.parametrize("room_pages", [0, 12, 60], ids=["no table", "some tables", "all tables"])
 def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
     commands = [start(), replace(start("b"), arguments=b'"%b"' % (b"x" * 400_000)), claim(limit=2)]
@@ -135,6 +136,7 @@ def test_a_full_disk_undoes_the_new_tables(store, tmp_path, room_pages):
         assert full.database.digest == store.database.digest
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("copy", [Database.export, Database.rewrite], ids=["snapshot", "compaction"])
 @pytest.mark.parametrize("keys", [None, BOTH], ids=["plain", "encrypted"])
 def test_a_copy_of_the_file_has_the_runs_and_is_encrypted_like_it(tmp_path, copy, keys):

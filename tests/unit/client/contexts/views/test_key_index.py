@@ -37,6 +37,7 @@ def edit(desk: Desk, views: Views, rng: Random) -> None:
     ])()  # fmt: skip
 
 
+@pytest.mark.slow(keep=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_lookups_agree_with_the_content(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(typed_document, "RESORT_FROM", 2 + seed)

@@ -22,6 +22,7 @@ def exchange(desks: list[Desk], heard: dict[tuple[int, int], int]) -> None:
                     desk.replica.apply(made.update)
 
 
+@pytest.mark.slow(keep=5)
 @pytest.mark.parametrize("words", [["a", "long words "], WORDS], ids=["ascii", "any"])
 @pytest.mark.parametrize("seed", range(20))
 def test_an_anchor_follows_the_character_before_it(seed: int, words: list[str]) -> None:

@@ -132,6 +132,7 @@ REFUSED: list[tuple[str, object, Reason, str]] = [
 ]
 
 
+@pytest.mark.slow(keep=3)
 @pytest.mark.parametrize(("value", "reason", "path"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
 def test_value_is_refused_before_anything_is_written(value: ValueLike, reason: Reason, path: str) -> None:
     peer = Peer()
