@@ -62,6 +62,9 @@ class Since(enum.IntEnum):
     WORKFLOWS = 7
     """Runs, inboxes and schedules, the format 5 of the state database that has them, and the right `send`."""
 
+    CONFIRMED_TIME = 8
+    """The leader's answer to a read has cluster time, and a delayed claim doesn't shorten the time limit of a run."""
+
 
 NEWEST_VERSION: Final = int(max(Since))
 """The newest minor peer version that this program reads."""

@@ -14,6 +14,7 @@ from tallystick.v1 import workflow_pb2 as pb
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers
+from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.core import checks, limits
 from tallystick_node.core.types import Target
 from tallystick_node.core.workflows import inbox, output, records, runs, schedules
@@ -43,6 +44,8 @@ _UNKNOWN_TIME_S: Final = 0.5
 """How often a stream with a timer looks whether the node knows cluster time again."""
 _BETWEEN_NEWS_S: Final = 0.002
 _BROKEN_SCHEDULE_MS: Final = 3_600_000
+_CLAIM_DELAY_MS: Final = round(CLOCKS_AGREE_S * 1000)
+"""The leader refuses a command that is older than this."""
 
 
 class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceServicer):
@@ -63,7 +66,10 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if request.HasField("parent"):
             await self._log.catch_up(calls.timeout_s(context))
             parent = self._find(Target(target.namespace, request.parent.agent), request.parent.id).number
-        now = await self._known_unix_ms(context) if request.at_unix_ms or request.delay_ms else self._log.unix_ms()
+        is_delayed = request.at_unix_ms or request.delay_ms
+        if request.timeout_ms and not is_delayed:  # A delayed claim counts the time limit from this command.
+            await self._log.confirm_time(calls.timeout_s(context))
+        now = await self._known_unix_ms(context) if is_delayed else self._log.unix_ms()
         command = runs.StartRun(
             now,
             target,
@@ -83,7 +89,8 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
     @calls.unary
     async def GetRun(self, request: pb.RunRequest, context: Context) -> pb.RunResponse:
         target = _target(request.agent)
-        await self._log.catch_up(calls.timeout_s(context))
+        # Workers count their timers from the time in a brief answer.
+        await (self._log.confirm_time if request.is_brief else self._log.catch_up)(calls.timeout_s(context))
         return self._response(self._find(target, request.id), () if request.is_brief else tuple(Text))
 
     @calls.unary
@@ -132,6 +139,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     @calls.unary
     async def RetryRun(self, request: pb.RetryRunRequest, context: Context) -> pb.RunResponse:
+        await self._log.confirm_time(calls.timeout_s(context))  # As for a start with a time limit.
         command = runs.RetryRun(self._log.unix_ms(), _target(request.agent), request.id, request.retries)
         done = await self._log.submit(command, calls.timeout_s(context), RunsResult)
         response = self._response(done.runs[0], replayed=done.replayed)
@@ -239,6 +247,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
                 calls.actor(context, request.actor),
                 ignores_time=not self._log.knows_time,
                 is_repeated=request.is_repeated,
+                max_delay_ms=_CLAIM_DELAY_MS if self._log.version >= Since.CONFIRMED_TIME else 0,
             )
 
         claim().check()
@@ -247,11 +256,13 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if request.limit and self._log.knows_time and not self._rows.is_paused:
             await self._fire_schedules(work, timeout_s)
         command = claim()
+        ready = self._read(partial(self._rows.ready, work, command.until_unix_ms, request.limit))
+        if any(run.timeout_ms and not run.deadline_unix_ms for run in ready):
+            await self._log.confirm_time(timeout_s)
+            command = claim()
         # All idle workers learn of a run, and those that come too late need no entry in the log. A repeated claim
         # does, since its receipt stops the earlier attempts.
-        found = request.is_repeated or self._read(
-            lambda: self._rows.ready(work, command.until_unix_ms, 1) or self._rows.claimed(work, holder, request.claim)
-        )
+        found = request.is_repeated or ready or self._read(lambda: self._rows.claimed(work, holder, request.claim))
         claimed = (await self._log.submit(command, timeout_s, RunsResult)).runs if found and request.limit else ()
         return pb.ClaimRunsResponse(header=self._headers.make(), runs=self._claimed_infos(claimed))
 
@@ -362,8 +373,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
 
     async def _known_unix_ms(self, context: Context) -> int:
         """Return the time from which a timer is counted. A wrong wall clock would make it fire early or late."""
-        if not self._log.knows_time:
-            await self._log.catch_up(calls.timeout_s(context))
+        await self._log.confirm_time(calls.timeout_s(context))
         if not self._log.knows_time:
             raise Unavailable(
                 "no timer can be set, since the clocks of the nodes disagree; correct them, or start the other nodes"

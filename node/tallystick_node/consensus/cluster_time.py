@@ -4,6 +4,10 @@ The leader compares the voters' wall clocks, and advances cluster time by its ow
 administrator or time server sets. Followers advance the time that the leader sent last, and a new leader continues from
 there. So a single wrong wall clock has no effect, and a slow drift is followed without a step.
 
+The monotonic clock of a frozen machine may stand still. Its node is then behind, and a timer that it started would end
+early on the others. So a leader also catches up with the time that its followers have counted, and passes its time on
+with each read that it confirms. After such a read, a node is not behind any node of the majority that answered.
+
 All times are seconds. `now_s` is this node's monotonic clock; the others are Unix time.
 `ClusterTime` computes without reading a clock, and `ClusterClock` gives it the readings of this node and its peers.
 """
@@ -13,7 +17,7 @@ from __future__ import annotations
 import logging
 import math
 import statistics
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -38,6 +42,8 @@ CLOCK_JUMP: Final = "CLOCK_JUMP"
 """Alarm: the clocks of a majority jumped, so removal by age is paused for an hour."""
 
 _COMPARE_EVERY_S: Final = 0.1
+_ROUNDING_S: Final = 0.002
+"""Messages have whole milliseconds, so a follower can seem to be this far ahead of its leader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +67,11 @@ class Reading:
     def middle_s(self) -> float:
         """Estimated time of the reading. The error is at most half of the round trip."""
         return (self.sent_s + self.received_s) / 2
+
+    @property
+    def least_offset_s(self) -> float:
+        """The voter's cluster time minus this node's monotonic clock, at the least."""
+        return -math.inf if self.cluster_s is None else self.cluster_s - self.received_s
 
     def is_usable(self, now_s: float) -> bool:
         """Return whether the reading is recent and precise enough."""
@@ -118,7 +129,15 @@ class ClusterTime:
         self._waits_until_s = now_s + waits_s
         self.is_disputed = False
 
-    def lead(self, now_s: float, wall_s: float, readings: Iterable[Reading], voters: int) -> None:
+    def is_contradicted(self, reading: Reading) -> bool:
+        """Return whether a voter's clocks suggest that this node's monotonic clock has stood still."""
+        offset_s = self._offset_s
+        return offset_s is not None and (
+            reading.least_offset_s > offset_s + _ROUNDING_S
+            or reading.wall_s - reading.received_s > offset_s + CLOCKS_AGREE_S
+        )
+
+    def lead(self, now_s: float, wall_s: float, readings: Collection[Reading], voters: int) -> None:
         """On the leader: compare the clocks and adjust cluster time.
 
         Args:
@@ -134,10 +153,27 @@ class ClusterTime:
         if self._offset_s is None and counted:  # this node has just started, and the others know the time
             self._offset_s, self._adjusted_s = max(counted), now_s
             self._wait(now_s, max(reading.waits_s for reading in usable))
+        recent = [reading.least_offset_s for reading in readings if now_s - reading.received_s <= READING_AGE_S]
+        self._catch_up(recent, agreed, offsets)
         if agreed is None:
             self._wait(now_s, DISPUTE_WAIT_S)
         else:
             self._approach(now_s, agreed, counted)
+
+    def _catch_up(self, counted: Sequence[float], agreed: float | None, walls: Sequence[float]) -> None:
+        """Step forward to the latest time that a follower has counted, but not past all wall clocks that agree.
+
+        So a follower whose monotonic clock runs fast cannot take the cluster with it. One that is far ahead has missed
+        a jump, and doesn't count.
+        """
+        if self._offset_s is None:
+            return
+        far_s = (self._offset_s if agreed is None else agreed) + CLOCKS_AGREE_S
+        latest_s = max((each for each in counted if each <= far_s), default=-math.inf)
+        if agreed is not None:
+            latest_s = min(latest_s, max(each for each in walls if each <= far_s))
+        if latest_s > self._offset_s + _ROUNDING_S:
+            self._offset_s = latest_s
 
     def _approach(self, now_s: float, agreed: float, counted: Sequence[float]) -> None:
         """Move cluster time slowly towards the agreed clocks, or at once after a jump."""
@@ -253,11 +289,16 @@ class ClusterClock:
     def stamp(self, message: RaftMessage) -> None:
         """Add this node's clock readings to an append_entries, or to the answer to one."""
         if message.HasField("append_entries"):
-            message.append_entries.clocks.CopyFrom(self._clocks(self._steady_ms()))
-            if not self._has_compared:
-                message.append_entries.clocks.cluster_unix_ms = 0
+            message.append_entries.clocks.CopyFrom(self.leader_clocks())
         elif message.HasField("append_reply"):
             message.append_reply.clocks.CopyFrom(self._clocks(self._answers_ms))
+
+    def leader_clocks(self) -> Clocks:
+        """On a leader: return the clock readings for a follower."""
+        clocks = self._clocks(self._steady_ms())
+        if not self._has_compared:
+            clocks.cluster_unix_ms = 0
+        return clocks
 
     def follow(self, message: RaftMessage) -> None:
         """Take cluster time from an append_entries of the current leader."""
@@ -273,17 +314,25 @@ class ClusterClock:
             cluster_s, waits_s = entries.clocks.cluster_unix_ms / 1000, entries.clocks.removal_waits_ms / 1000
             self._time.follow(self._steady_s(), cluster_s, waits_s)
 
+    def on_confirmed(self, clocks: Clocks) -> None:
+        """Take cluster time from the leader's answer to this node's read, unless this node is further already."""
+        now_s, cluster_s = self._steady_s(), clocks.cluster_unix_ms / 1000
+        if cluster_s > (self._time.at(now_s) or 0):
+            self._time.follow(now_s, cluster_s, clocks.removal_waits_ms / 1000)
+
     def on_answer(self, node_id: str, message: RaftMessage) -> None:
         """On a leader: store the clock readings of a follower's answer."""
         clocks = message.append_reply.clocks
         if clocks.sent_ms:
-            self._readings[node_id] = Reading(
+            self._readings[node_id] = reading = Reading(
                 clocks.sent_ms / 1000,
                 self._steady_s(),
                 clocks.wall_unix_ms / 1000,
                 clocks.cluster_unix_ms / 1000 if clocks.cluster_unix_ms else None,
                 clocks.removal_waits_ms / 1000,
             )
+            if self._time.is_contradicted(reading):
+                self._compared_s = -math.inf  # compare in this step, before the answer confirms a read
 
     def lead(self, node_id: str, voter_ids: Sequence[str]) -> None:
         """Compare the clocks regularly. Call this with each step of a leader."""

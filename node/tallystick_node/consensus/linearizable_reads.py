@@ -120,10 +120,12 @@ class LocalRead:
         self._asked, self._asked_s = (leader_id, term), now_s
         return True
 
-    def on_answer(self, number: int, index: int) -> None:
-        """Store the leader's answer: the index up to which this node must apply the log."""
-        if self._is_waiting and number == self.number:
+    def on_answer(self, number: int, index: int) -> bool:
+        """Store the leader's answer: the index up to which this node must apply the log. Return whether it counts."""
+        is_awaited = self._is_waiting and number == self.number
+        if is_awaited:
             self._index = index
+        return is_awaited
 
     def pop_ready(self, applied_index: int) -> int | None:
         """Return the number of the read if it can be served now, and end it; else None."""

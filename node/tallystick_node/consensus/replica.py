@@ -510,7 +510,9 @@ class Replica(Generic[Result]):
             if self.raft.is_leader:
                 self.raft.ask_read(peer_id, message.read_request.number)
         elif message.HasField("read_reply"):
-            self._read.on_answer(message.read_reply.number, message.read_reply.index)
+            reply = message.read_reply
+            if self._read.on_answer(reply.number, reply.index) and self._time is not None:
+                self._time.on_confirmed(reply.clocks)
         elif message.HasField("state_digest"):
             self._digests.on_report(peer_id, message.state_digest, self.raft.members)
         elif message.WhichOneof("body") is not None:  # None: a message kind of a newer version, to be ignored
@@ -754,6 +756,8 @@ class Replica(Generic[Result]):
                 self._lease.on_confirmed(read.number)
             else:
                 reply = ReadReply(number=read.number, index=read.index)
+                if self._time is not None and self.version >= Since.CONFIRMED_TIME:
+                    reply.clocks.CopyFrom(self._time.leader_clocks())
                 self._deferred.append((read.node_id, RaftMessage(term=self.raft.term, read_reply=reply)))
         self.raft.reads.clear()
 

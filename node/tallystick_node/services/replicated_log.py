@@ -232,7 +232,7 @@ class ReplicatedLog:
 
     # Reads
 
-    async def ready(self, read_from: ReadOptions) -> None:
+    async def ready(self, read_from: ReadOptions, *, uses_lease: bool = True) -> None:
         """Wait until this node can serve a read.
 
         Raises:
@@ -242,7 +242,7 @@ class ReplicatedLog:
         if not self._runner.may_be_read:
             raise Unavailable("this node's state is damaged or incomplete; use another node", reason=Reason.BEHIND)
         if read_from.consistency is Consistency.LINEARIZABLE:
-            if not self._runner.read_under_lease():
+            if not (uses_lease and self._runner.read_under_lease()):
                 try:
                     async with asyncio.timeout(read_from.timeout_s):
                         await self._barrier.wait()
@@ -256,6 +256,13 @@ class ReplicatedLog:
     async def catch_up(self, timeout_s: float) -> None:
         """Wait until this node has applied every acknowledged write. Raises as `ready`."""
         await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s))
+
+    async def confirm_time(self, timeout_s: float) -> None:
+        """Catch up, also with the cluster time of a majority, so that a timer can be counted from `unix_ms`.
+
+        A leader's lease doesn't do for that, since only the other nodes show that its clock has stood still.
+        """
+        await self.ready(ReadOptions(Consistency.LINEARIZABLE, 0, timeout_s), uses_lease=False)
 
     async def wait_caught_up(self) -> None:
         """Wait until this node has applied all that was committed when it first reached a leader."""

@@ -18,12 +18,12 @@ _LAST: Final = "judge"
 
 
 async def broken(
-    client: Client, records: WorkflowRecords, clock_error_s: Callable[[float], float] = lambda _: 0.0
+    client: Client, records: WorkflowRecords, clock_error_s: Callable[[float, float], float] = lambda *_: 0.0
 ) -> list[str]:
     """Return the violated guarantees, after `Users.finish`.
 
     Args:
-        clock_error_s: by how much cluster time can have jumped until a true time.
+        clock_error_s: by how much cluster time can have jumped for a timer, given the true times of its call and end.
     """
     runs = [run async for run in client.runs()]
     got = {fact.site: fact.value for fact in records.facts if fact.kind == "got"}
@@ -104,25 +104,25 @@ def _messages(records: WorkflowRecords) -> Iterator[str]:
             yield f"messages: {agent} was sent {len(records.sent[agent])}, and these were taken: {shown}"
 
 
-def _timers(records: WorkflowRecords, clock_error_s: Callable[[float], float]) -> Iterator[str]:
+def _timers(records: WorkflowRecords, clock_error_s: Callable[[float, float], float]) -> Iterator[str]:
     """No sleep, timeout or delay is over before its time, counted from the first call."""
     first: dict[tuple[str, str], Fact] = {}
     for fact in sorted(records.facts, key=lambda fact: fact.at_s):
         first.setdefault((fact.kind, fact.site), fact)
     timers = [
-        (f"{site} ({fact.action})", first["called", site].at_s + float(fact.action.split()[1]), fact.at_s)
+        (f"{site} ({fact.action})", first["called", site].at_s, float(fact.action.split()[1]), fact.at_s)
         for (kind, site), fact in first.items()
         if kind == "got" and " " in fact.action and fact.value is None
     ]
     for story in records.stories:
         if story.delay_s and (began := first.get(("began", story.name))):
-            timers.append((f"the delay of {story.name}", story.at_s + story.delay_s, began.at_s))
+            timers.append((f"the delay of {story.name}", story.at_s, story.delay_s, began.at_s))
         cancel = first.get(("got", f"{story.name}:cancel"))
         if story.timeout_s and cancel and not story.cancels and story.agent != INTERRUPTED:
-            timers.append((f"the timeout of {story.name}", story.at_s + story.timeout_s, cancel.at_s))
-    for name, due_s, fired_s in timers:
-        if fired_s < due_s - clock_error_s(fired_s) - _ROUNDING_S:
-            yield f"timers: {name} was over {due_s - fired_s:.3f} s early"
+            timers.append((f"the timeout of {story.name}", story.at_s, story.timeout_s, cancel.at_s))
+    for name, set_s, length_s, fired_s in timers:
+        if (early_s := set_s + length_s - fired_s) > clock_error_s(set_s, fired_s) + _ROUNDING_S:
+            yield f"timers: {name} was over {early_s:.3f} s early"
 
 
 def _schedule(runs: Sequence[RunInfo]) -> Iterator[str]:

@@ -12,6 +12,7 @@ from tallystick_node.consensus.limits import CLOCKS_AGREE_S
 from tallystick_node.sim.cluster import SimCluster
 from tallystick_node.sim.loop import State
 from tests.seeds.workflows import checks
+from tests.seeds.workflows.frozen_clocks import FrozenClocks
 from tests.seeds.workflows.jobs import WITNESS, WORKFLOWS, Fact, Witness
 from tests.seeds.workflows.users import NAMESPACE, Stuck, Users, WorkflowRecords
 
@@ -36,6 +37,7 @@ class WorkflowLoad:
         self._workers: dict[int, _Worker] = {}
         self._offsets_s: dict[float, float] = {0.0: cluster.now_s}
         """Each error that cluster time may have had, and since when."""
+        self._frozen = FrozenClocks(cluster)
         self.records = WorkflowRecords()
         self._client = cluster.connect(NAMESPACE, timeout_s=_CALL_S, actor="user")
         self._users = Users(self._client, self.records, random.Random(self._rng.random()), lambda: cluster.now_s)
@@ -109,11 +111,12 @@ class WorkflowLoad:
             for offset_s in offsets_s:
                 if low_s - CLOCKS_AGREE_S <= offset_s <= high_s + CLOCKS_AGREE_S:
                     self._offsets_s.setdefault(offset_s, self._cluster.now_s - _LOOK_S)
+            self._frozen.look()
             await asyncio.sleep(_LOOK_S)
 
-    def _clock_error_s(self, at_s: float) -> float:
-        offsets_s = [offset_s for offset_s, since_s in self._offsets_s.items() if since_s <= at_s]
-        return max(offsets_s) - min(offsets_s)
+    def _clock_error_s(self, set_s: float, fired_s: float) -> float:
+        offsets_s = [offset_s for offset_s, since_s in self._offsets_s.items() if since_s <= fired_s]
+        return max(offsets_s) - min(offsets_s) + self._frozen.error_s(set_s, fired_s)
 
 
 class _Worker:

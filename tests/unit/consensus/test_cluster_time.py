@@ -13,7 +13,7 @@ from tallystick_node.consensus.cluster_time import (
     agreed_offset,
 )
 from tallystick_node.consensus.limits import CLOCKS_AGREE_S, JUMP_WAIT_S, READING_AGE_S, ROUND_TRIP_S, SLEW
-from tests.unit.consensus.clock_cluster import DAY_S, ClockCluster
+from tests.unit.consensus.clock_cluster import DAY_S, START_S, ClockCluster
 
 NEAR_S = 0.05
 
@@ -174,6 +174,33 @@ def test_a_follower_that_was_suspended_is_right_with_the_next_word_of_its_leader
     assert cluster.nodes["a"].clock.is_far_off(stamp_ms)
     cluster.beat()
     assert abs(cluster.nodes["c"].error_s) < NEAR_S
+
+
+@pytest.mark.parametrize("wall_off_s", [0.0, -0.4], ids=["steady clock", "both clocks"])
+@pytest.mark.parametrize("away", ["", "c"])
+def test_a_leader_whose_clock_stood_catches_up_with_the_first_answer(
+    cluster: ClockCluster, away: str, wall_off_s: float
+) -> None:
+    cluster.suspend("a", 0.4)
+    cluster.nodes["a"].wall_off_s = wall_off_s
+    cluster.beat(away)
+    assert max(map(abs, errors(cluster))) < 0.005
+
+
+def test_a_follower_whose_steady_clock_runs_fast_does_not_take_the_others_with_it(cluster: ClockCluster) -> None:
+    fast = cluster.nodes["c"]
+    fast.rate, fast.steady_lag_s = 1.1, fast.steady_lag_s + 0.1 * (cluster.true_s - START_S)
+    for _ in range(100):
+        cluster.run(1.0)
+        assert max(map(abs, errors(cluster)[:2])) < NEAR_S
+        assert cluster.nodes["a"].clock.removal_unix_ms() is not None
+
+
+def test_followers_do_not_keep_the_time_from_following_clocks_that_went_back(cluster: ClockCluster) -> None:
+    for name in "ab":
+        cluster.nodes[name].wall_off_s = -0.1
+    cluster.run(0.11 / SLEW)
+    assert errors(cluster) == pytest.approx([-0.1] * 3, abs=0.005)
 
 
 def test_a_message_that_comes_late_does_not_set_the_time_back() -> None:

@@ -29,7 +29,8 @@ VERSIONS = {
     "CopyAgent": (3, 3),
     "SetAccess": (3, 3),
     "EraseAgent": (4, 5),
-    **dict.fromkeys(["StartRun", "ClaimRuns", "SuspendRun", "EndRun", "CancelRun", "RetryRun", "ResumeRuns"], (7, 7)),
+    "ClaimRuns": (7, 8),
+    **dict.fromkeys(["StartRun", "SuspendRun", "EndRun", "CancelRun", "RetryRun", "ResumeRuns"], (7, 7)),
     **dict.fromkeys(["PassOnChanges", "RemoveEndedRuns", "AddOutput", "SendMessage", "TakeMessage"], (7, 7)),
     **dict.fromkeys(["SetSchedule", "DeleteSchedule", "FireSchedule"], (7, 7)),
 }

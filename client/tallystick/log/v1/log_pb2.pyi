@@ -2092,6 +2092,7 @@ class ClaimRuns(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     IGNORES_TIME_FIELD_NUMBER: _builtins.int
     IS_REPEATED_FIELD_NUMBER: _builtins.int
+    MAX_DELAY_MS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.str
     agent: _builtins.str
@@ -2102,6 +2103,7 @@ class ClaimRuns(_message.Message):
     actor: _builtins.str
     ignores_time: _builtins.bool
     is_repeated: _builtins.bool
+    max_delay_ms: _builtins.int
     @_builtins.property
     def workflows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2121,10 +2123,11 @@ class ClaimRuns(_message.Message):
         actor: _builtins.str = ...,
         ignores_time: _builtins.bool = ...,
         is_repeated: _builtins.bool = ...,
+        max_delay_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "limit", b"limit", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "claim", b"claim", "holder", b"holder", "ignores_time", b"ignores_time", "is_repeated", b"is_repeated", "limit", b"limit", "max_delay_ms", b"max_delay_ms", "max_recoveries", b"max_recoveries", "namespace", b"namespace", "prefix", b"prefix", "ttl_ms", b"ttl_ms", "workflows", b"workflows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -103,6 +103,8 @@ class ClaimRuns:
     `max_recoveries` has one number for each of the `workflows`. `ignores_time`: the node doesn't know cluster time, so
     no timer fires and no time limit begins. `is_repeated`: an earlier attempt may still be on its way. Nobody waits for
     its answer, so the runs that it claimed would be idle until their leases end, and would count a recovery.
+    `max_delay_ms`: how long this command can have been on its way. It may get a run that became ready meanwhile, whose
+    time limit then counts from that moment.
     """
 
     time_unix_ms: int
@@ -118,6 +120,7 @@ class ClaimRuns:
     actor: str = ""
     ignores_time: bool = False
     is_repeated: bool = False
+    max_delay_ms: int = 0
 
     @property
     def until_unix_ms(self) -> int:
@@ -349,6 +352,8 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
         assert lease is not None and log is not None  # noqa: S101, PT018 - for the types
         if run.status is RunStatus.WAITING:
             rows.save_waits(run, ())
+        taken_unix_ms = min(max(run.due_unix_ms, lease.acquired_unix_ms), now + command.max_delay_ms)
+        deadline_unix_ms = run.timeout_ms and until_unix_ms and taken_unix_ms + run.timeout_ms
         rows.save_run(
             run._replace(
                 status=RunStatus.RUNNING,
@@ -357,7 +362,7 @@ def claim(tables: Tables, command: ClaimRuns) -> Applied:
                 due_unix_ms=NEVER,
                 ready_unix_ms=0,
                 started_unix_ms=run.started_unix_ms or now,
-                deadline_unix_ms=run.deadline_unix_ms or (run.timeout_ms and until_unix_ms and now + run.timeout_ms),
+                deadline_unix_ms=run.deadline_unix_ms or deadline_unix_ms,
                 holder=command.holder,
                 claim=command.claim,
                 epoch=lease.epoch,
