@@ -17,7 +17,8 @@ from tests.seeds.seed import Plan, SeedPassed, run_seed
 from tests.seeds.workflows.frozen_clocks import majority_lag_s
 from tests.simulated.workflows.harness import happened, has_happened, simulated
 
-TIMER_S = 1.0
+TIMER_S = 3.0
+"""A run is suspended before that, so a node decides when it is over, and not a nap of the worker."""
 FROZEN_S = 0.25
 """The followers don't elect another leader in this time."""
 
@@ -30,7 +31,7 @@ def now_s():
 async def waiting(agent, kind):
     happened.append("began")
     await has_happened("frozen")
-    began_s = now_s()
+    happened.append(now_s())
     if kind == "sleep":
         await agent.sleep(TIMER_S)
     elif kind == "receive":
@@ -38,13 +39,13 @@ async def waiting(agent, kind):
     else:
         with suppress(TimeoutError):
             await agent.ask("Well?", timeout_s=TIMER_S)
-    return now_s() - began_s
+    return now_s() - happened[happened.index("frozen") + 1]  # It counts from the first execution.
 
 
 @tallystick.workflow
 async def ending(agent, is_endless):
     with suppress(asyncio.CancelledError):
-        await asyncio.sleep(100 if is_endless else 0)
+        await agent.sleep(100 if is_endless else 0)
     return now_s()
 
 
@@ -89,6 +90,7 @@ async def test_a_delay_or_time_limit_that_a_frozen_leader_has_timed_is_not_short
         began_s = now_s()
         run = await own.agent("a").start(ending, option == "timeout", **{option: TIMER_S})
         await replace_leader(cluster, client, leader)
+        await own.agent("other").send("This makes the node look at its timers again.")
         assert TIMER_S - 0.005 <= await run.result() - began_s < TIMER_S + 0.2
 
 
@@ -104,7 +106,7 @@ async def test_a_frozen_follower_gets_the_time_with_its_read_once_all_nodes_are_
 
     follower, receive = cluster.others(await cluster.wait_for_leader())[0], Runner.receive
     monkeypatch.setattr(Replica, "version", version)
-    run = await client.agent("a").start(ending, is_endless=False, timeout=TIMER_S)
+    run = await client.agent("a").start(ending, is_endless=False, timeout=TIMER_S)  # Its claim has a new field too.
     async with cluster.connect(nodes=[follower]) as own:
         await freeze(cluster, follower)
         with monkeypatch.context() as patch:
@@ -153,7 +155,7 @@ def test_the_seeds_allow_an_early_timer_only_if_no_node_of_a_majority_has_kept_t
     assert majority_lag_s(up, list(by_name)) == allowed_s
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [740009, 740019])
 def test_a_seed_that_freezes_a_present_or_future_leader_keeps_the_guarantees(seed):
     outcome = run_seed(Plan(seed))
