@@ -10,11 +10,14 @@ import asyncio
 import functools
 import inspect
 import threading
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields, is_dataclass
 from typing import Any, Final, TypeVar, cast
 
 from langgraph.config import get_config
+from langgraph.runtime import get_runtime
+from langgraph.types import Send
+from pydantic import BaseModel
 
 from tallystick._blocking.caller_thread import run_with_callbacks
 from tallystick._client import Client
@@ -22,10 +25,10 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
 from tallystick._model.names import quote
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unavailable
-from tallystick.integrations._connection import Connection
 from tallystick.integrations.langgraph import reading, runs
+from tallystick.integrations.langgraph.configs import config_of
+from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken
 from tallystick.integrations.langgraph.history import History
-from tallystick.integrations.langgraph.in_flight import InFlight
 from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.saver import TallystickSaver
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
@@ -44,31 +47,35 @@ def once(
 ) -> JSON:
     """Run a side effect of a node once. When the node runs again, return the recorded result.
 
-    The node's next turn, and a fork of the thread, run the effect again.
+    A name stands for one effect in each node, or in each tool call of a `ToolNode`, and using it for a second effect
+    raises `Invalid`. The arguments may differ when the node runs again. The node's next turn, and a fork of the thread,
+    run the effect again.
 
     Example:
         def pay(state):
             return {"receipt": once("charge", charge, state["amount"])}
 
     Args:
-        name: unique among the effects of this node.
+        name: unique among the effects of this node or tool call. Before langgraph-prebuilt 1.2, a `ToolNode` does not
+            say which tool call is running, so the name must be unique in the node.
         effect, args, on_ambiguous, on_failed: as for `Agent.step`. The result is JSON.
 
     Raises:
         Conflict: another run has taken the thread, and the effect did not run; or as `Agent.step`.
-        Invalid: the caller is not a node of a graph with a `TallystickSaver`, or that runs with `durability="exit"`.
+        Invalid: the caller is not a node of a graph with a `TallystickSaver`, or that runs with `durability="exit"`;
+            or another call already uses the name.
         Unavailable: the node's checkpoint was not stored within 30 s, and the effect did not run.
     """
-    task = _task(threading.get_ident())
+    task = _task(threading.get_ident(), name, effect, args)
 
     async def located(client: Client) -> tuple[Client, asyncio.AbstractEventLoop]:
         return client, asyncio.get_running_loop()
 
-    client, loop = task.connection.run(located)
+    client, loop = task.saver._connection.run(located)  # noqa: SLF001 - one integration
     return run_with_callbacks(
         loop,
         lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
-        lambda here: task.step(client, name, here(effect), args, here(on_ambiguous), on_failed),
+        lambda here: task.step(client, here(effect), here(on_ambiguous), on_failed),
     )
 
 
@@ -76,12 +83,12 @@ async def aonce(
     name: str, effect: Effect, *args: object, on_ambiguous: OnAmbiguous = "raise", on_failed: OnFailed = "raise"
 ) -> JSON:
     """Do the same as `once`, in an async node. The effect may be a coroutine function."""
-    task, loop = _task(None), asyncio.get_running_loop()
+    task, loop = _task(None, name, effect, args), asyncio.get_running_loop()
 
     async def work(client: Client) -> JSON:
-        return await task.step(client, name, _on(loop, effect), args, _on(loop, on_ambiguous), on_failed)
+        return await task.step(client, _on(loop, effect), _on(loop, on_ambiguous), on_failed)
 
-    return await task.connection.call(work)
+    return await task.saver._connection.call(work)  # noqa: SLF001 - one integration
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,35 +97,39 @@ class _Task:
 
     Attributes:
         thread: the thread that it blocks, if any.
+        call: its call of `once`.
+        taken: the calls with the same name in this execution of the task.
     """
 
-    connection: Connection
-    in_flight: InFlight
+    saver: TallystickSaver
     thread: int | None
     id: str
     checkpoints: list[tuple[Place, str]]
     errors: list[TallystickError]
+    call: EffectCall
+    taken: Taken
 
-    async def step(
-        self,
-        client: Client,
-        name: str,
-        effect: Effect,
-        args: tuple[object, ...],
-        on_ambiguous: OnAmbiguous,
-        on_failed: OnFailed,
-    ) -> JSON:
+    async def step(self, client: Client, effect: Effect, on_ambiguous: OnAmbiguous, on_failed: OnFailed) -> JSON:
         for place, checkpoint_id in self.checkpoints:
             await self._wait(client, place, checkpoint_id)
         agent = client.agent(effects_agent(place.agent, checkpoint_id))
-        step = f"{quote(self.id, max_chars=50)}/{quote(name, max_chars=140)}"
-        return await agent.step(step, effect, *args, on_ambiguous=on_ambiguous, on_failed=on_failed)
+        first = f"{quote(self.id, max_chars=50)}/{quote(self.call.name, max_chars=140)}"
+        is_stored = functools.partial(_has_tool_call, client, self.saver, place, checkpoint_id)
+        # The branch "" keeps this lock apart from that of the step, which is held while the effect runs.
+        async with client._calls.running_steps.hold((client.namespace, agent.name, "", first)):  # noqa: SLF001
+            step = await Slots(agent, first, self.taken, is_stored).step_of(self.call)
+        try:
+            return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
+        except BaseException:
+            self.call.has_raised = True
+            raise
 
     async def _wait(self, client: Client, place: Place, checkpoint_id: str) -> None:
         loop = asyncio.get_running_loop()
         end, pause_s, searched = loop.time() + WAIT_S, _FIRST_PAUSE_S, ""
         read = functools.partial(_newest_id, client, place.agent)
-        after_writes = functools.partial(self.in_flight.after_writes, blocked_thread=self.thread, until_quiet=False)
+        in_flight = self.saver._in_flight  # noqa: SLF001 - one integration
+        after_writes = functools.partial(in_flight.after_writes, blocked_thread=self.thread, until_quiet=False)
         while (newest := await after_writes(place.agent, read)) != checkpoint_id:
             if self.errors:
                 kind = Conflict if isinstance(self.errors[0], Conflict) else Unavailable
@@ -134,7 +145,7 @@ class _Task:
             pause_s, searched = min(2 * pause_s, _LONGEST_PAUSE_S), newest
 
 
-def _task(thread: int | None) -> _Task:
+def _task(thread: int | None, name: str, effect: Effect, args: tuple[object, ...]) -> _Task:
     try:
         configurable = get_config().get("configurable", {})
     except RuntimeError:
@@ -154,9 +165,49 @@ def _task(thread: int | None) -> _Task:
     for ns, checkpoint_id in sorted(configurable["checkpoint_map"].items(), key=lambda pair: len(pair[0])):
         if not ns or own.startswith(f"{ns}|"):
             by_id.setdefault(checkpoint_id, ns)
-    names, connection, in_flight = saver._names, saver._connection, saver._in_flight  # noqa: SLF001 - one integration
+    names, running = saver._names, saver._running_tasks  # noqa: SLF001 - one integration
     checkpoints = [(names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
-    return _Task(connection, in_flight, thread, configurable["__pregel_task_id"], checkpoints, runs.errors_of_run())
+    task_id, info = configurable["__pregel_task_id"], get_runtime().execution_info
+    began, attempt = (None, 1) if info is None else (info.node_first_attempt_time, info.node_attempt)
+    taken = running.taken(str(configurable["thread_id"]), task_id, began, attempt, name)
+    return _Task(saver, thread, task_id, checkpoints, runs.errors_of_run(), _call(name, effect, args), taken)
+
+
+def _call(name: str, effect: Effect, args: tuple[object, ...]) -> EffectCall:
+    config = get_config()
+    tool_call = str(config.get("metadata", {}).get("lc_tool_call_id") or "")
+    caller = tool_call or getattr(config.get("callbacks"), "parent_run_id", None)
+    return EffectCall(name, effect, args, tool_call, caller)
+
+
+async def _has_tool_call(client: Client, saver: TallystickSaver, place: Place, checkpoint_id: str, id_: str) -> bool:
+    """Return whether a tool call is in the values of a checkpoint, or in the results of its tasks."""
+    found = await reading.get(client, saver._cache, place.agent, checkpoint_id)  # noqa: SLF001 - one integration
+    if found is None:
+        return False
+    loaded = saver._tuple(place, found)  # noqa: SLF001
+    values: list[object] = [loaded.checkpoint["channel_values"], loaded.pending_writes]
+    if channels := [*(loaded.metadata.get("counters_since_delta_snapshot") or ())]:
+        deltas = await saver._deltas(config_of(place, checkpoint_id), channels)(client)  # noqa: SLF001
+        values.append(saver._by_channel(channels, deltas))  # noqa: SLF001
+    while values:  # What was loaded has no cycles.
+        value = values.pop()
+        if isinstance(value, Mapping) and value.get("id") == id_ and ("args" in value or "function" in value):
+            return True
+        values += _parts(value)
+    return False
+
+
+def _parts(value: object) -> list[object]:
+    if isinstance(value, Send):
+        return [value.arg]
+    if isinstance(value, BaseModel):
+        return [*vars(value).values()]
+    if is_dataclass(value):
+        return [getattr(value, each.name, None) for each in fields(value)]
+    if isinstance(value, Mapping):
+        return [*value.values()]
+    return [*value] if isinstance(value, list | tuple) else []
 
 
 async def _newest_id(client: Client, agent: str) -> str:

@@ -4,7 +4,7 @@ PREFIX/THREAD/graph              the checkpoints of the graph
 PREFIX/THREAD/subgraph/NS        those of one namespace of a subgraph
 PREFIX/THREAD/claim              only a lease, which a run holds while it resumes the thread (`claims.py`)
 .../kept-RANDOM                  older checkpoints of either, after others were removed (`removal.py`)
-.../effects-DIGEST               the steps that ran under one checkpoint (`effects.py`)
+.../effects-DIGEST               the steps that ran under one checkpoint, and their calls (`effects.py`)
 """
 
 from __future__ import annotations

@@ -42,6 +42,7 @@ from tallystick.integrations.langgraph.backlog import BATCH_BYTES, Backlog, loop
 from tallystick.integrations.langgraph.batches import Call, Sender
 from tallystick.integrations.langgraph.claims import Claim
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, config_of, may_follow, parent_id
+from tallystick.integrations.langgraph.effect_calls import RunningTasks
 from tallystick.integrations.langgraph.in_flight import InFlight
 from tallystick.integrations.langgraph.names import PREFIX, Names, Place
 from tallystick.integrations.langgraph.reading import Found, Listing
@@ -92,6 +93,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         self._cache = Cache()
         self._histories: Recent[deltas.Known] = Recent()
         self._in_flight = InFlight()
+        self._running_tasks = RunningTasks()
         self._connection = Connection(store, namespace=namespace)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
@@ -530,6 +532,7 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     def _put_writes(
         self, place: Place, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
     ) -> Call:
+        self._running_tasks.end(place.thread_id, task_id)
         pairs, checkpoint_id, run = [*writes], checkpoint_id_of(config), runs.of(config, place.agent)
         blobs = [(channel, values.dump(self.serde, value)) for channel, value in pairs]
         self._warnings.check(self.serde, [blob for _, blob in blobs])
