@@ -18,7 +18,8 @@ LONG_SEED: Final = 5
 pytestmark = [pytest.mark.timeout(480)]
 
 
-@pytest.mark.parametrize(("seed", "duration_s"), [(SEED, 30.0), pytest.param(LONG_SEED, 60.0, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "duration_s"), [(SEED, 30.0), (LONG_SEED, 60.0)])
 async def test_no_promise_is_broken_by_faults(tmp_path: Path, seed: int, duration_s: float) -> None:
     figures = await Chaos(tmp_path, seed=seed, duration_s=duration_s, nodes=3, say=lambda _: None).run()
     said = report.text(figures, report.rows(figures))

@@ -44,6 +44,7 @@ def test_what_was_acknowledged_survives_the_loss_of_power_on_all_nodes_at_once(t
     assert found["compared"] >= 3 * result["at_cut"]
 
 
+@pytest.mark.long
 def test_nodes_that_do_not_sync_lose_what_they_acknowledged(tmp_path: Path) -> None:
     found = _power(tmp_path, "--without-sync")
     assert isinstance(found["lost"], int) and found["lost"] > 0

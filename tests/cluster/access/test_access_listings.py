@@ -98,6 +98,7 @@ async def replay(channel, namespace, prefix, start):
     raise AssertionError("the watch has ended")
 
 
+@pytest.mark.long
 async def test_listings_and_watches_agree_with_a_model(cluster):
     namespace = cluster.namespace
     async with (

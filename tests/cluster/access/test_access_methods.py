@@ -182,6 +182,7 @@ def _ended(node, method: str) -> list[dict]:
     return [line for line in lines(node.audit) if line.get("call") == method and line.get("stream") == "ended"]
 
 
+@pytest.mark.long(keep=14)
 @pytest.mark.parametrize("method", STREAMS)
 @pytest.mark.parametrize("how", ["grant removed", "blocked", "token revoked", "token expires", "rules turned on"])
 async def test_an_open_stream_ends_with_its_access(node, openings, method, how) -> None:

@@ -33,6 +33,7 @@ async def source(tmp_path_factory):
     return folder / "a"
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("flags", [[], ["--keep-tokens"]])
 async def test_tokens_are_restored_only_on_request_and_on_all_nodes_or_none(source, tmp_path, flags):
     cluster = AccessCluster(tmp_path, node_ids=("a", "b"), cluster_id="restored", admins=(), contexts=False)

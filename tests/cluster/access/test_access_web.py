@@ -155,6 +155,7 @@ async def test_a_reader_follows_also_after_reconnecting_and_cannot_edit(cluster)
     assert (await cluster.audited(call="Yjs", who="ann", ns=cluster.namespace, stream="ended"))["received"] == 3
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("yjs")
 async def test_a_reader_may_repeat_known_edits_but_adds_none(cluster):
     async with cluster.yjs() as ann, cluster.yjs() as bob:

@@ -91,6 +91,7 @@ async def worker(home: Path, number: int) -> int:
     return started()[number]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("is_hardened", [False, True])
 async def test_a_node_and_each_of_its_workers(home: Path, is_hardened: bool) -> None:
     await tallystick("certs", home / "certs", "--node=a")

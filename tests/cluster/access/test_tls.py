@@ -116,6 +116,7 @@ async def test_clients_without_our_certificate_are_refused(cluster: Cluster, cer
     assert any(reason.startswith("CERTIFICATE_VERIFY_FAILED") for reason in reasons), text
 
 
+@pytest.mark.long
 async def test_status_names_what_of_tls_does_not_match(cluster: Cluster, certs: Path, foreign_certs: Path) -> None:
     def of(folder: Path, stem: str) -> list[str]:
         return ["--tls-cert", str(folder / f"{stem}.pem"), "--tls-key", str(folder / f"{stem}-key.pem")]

@@ -102,6 +102,7 @@ async def test_a_function_is_called_again_once_for_a_refusal(cluster):
         assert len(given) == 3
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("source", ["file", "function"])
 async def test_rotation_under_load_loses_nothing(cluster, tmp_path, source):
     tokens, file = [new_token("ann") for _ in range(4)], tmp_path / "ann.token"
@@ -194,6 +195,7 @@ async def test_a_function_that_fails_is_called_again(cluster):
         assert (await client.access.whoami()).name == "ann"
 
 
+@pytest.mark.long
 async def test_the_test_kit_makes_certificates_and_tokens():
     def use():
         with LocalCluster(1, token_ports=True).sync() as local, local.connect() as admin:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 import tallystick.sync
 from tallystick import Mutation, ops
 from tests.cluster.agents.test_branches import says
@@ -61,6 +63,7 @@ async def test_in_a_shell_and_in_blocking_code(tmp_path):
         assert (await told(cluster, "delete-team", "--all", "--yes"))["deleted"] == 1
 
 
+@pytest.mark.long
 async def test_a_conversation_of_2000_turns_is_copied_and_compacted(tmp_path):
     said = [Mutation.of(ops.append("/said", "x" * 100)) for _ in range(34)]
     async with Cluster(tmp_path, node_ids=["a"], contexts=False) as cluster, cluster.connect(timeout_s=60) as client:

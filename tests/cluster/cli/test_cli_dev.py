@@ -159,6 +159,7 @@ async def test_nodes_die_with_a_dev_that_is_killed(tmp_path: Path) -> None:
         assert killed.children_gone()
 
 
+@pytest.mark.long
 async def test_a_node_that_dies_is_reported_and_the_others_go_on(tmp_path: Path) -> None:
     async with dev(tmp_path, free_port(3)) as running:
         await running.ready()

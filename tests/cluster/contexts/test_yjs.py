@@ -172,6 +172,7 @@ async def _shows(plan: Context, wanted: object) -> None:
     await eventually(is_there, within_s=3 * DEADLINE_S, what="the agent has the edits of the page")
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_nothing_that_a_page_does_ends_its_connection(cluster: WebCluster, version: str) -> None:
     async with YjsClient(version) as ada, cluster.connect(nodes=["b"]) as client, client.context("plan") as plan:
@@ -192,6 +193,7 @@ async def test_nothing_that_a_page_does_ends_its_connection(cluster: WebCluster,
         assert await ada.ask("failures") == {"failures": []}
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("version", VERSIONS[:-1])
 async def test_a_client_that_ignores_a_close_code_gets_an_http_error(cluster: WebCluster, version: str) -> None:
     async with YjsClient(version) as ada, YjsClient() as bob, cluster.connect() as client:

@@ -41,6 +41,8 @@ TUTORIAL: Final = "docs/tutorials/agent-on-a-cluster.md"
 RECOVER: Final = "docs/operations/recover.md"
 TLS_PAGES: Final = {"docs/operations/deploy.md": "\nann\n", "docs/operations/access.md": ""}
 """Pages that need TLS, each with a part of its output."""
+LONG_PAGES: Final = {"docs/tutorials/test-an-agent.md", "docs/guides/testing-simulation.md"}
+"""Pages that run whole test suites and searches."""
 RELEASED_EXAMPLES: Final = ROOT / "tests" / "released" / "examples.json"
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -59,7 +61,11 @@ def _endpoints(cluster):
 
 @pytest.mark.parametrize(
     "page",
-    [page for page in PAGES if page not in {*TLS_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE} and blocks(page)],
+    [
+        pytest.param(page, marks=pytest.mark.long if page in LONG_PAGES else ())
+        for page in PAGES
+        if page not in {*TLS_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE} and blocks(page)
+    ],
 )
 async def test_every_example_of_a_page_runs(
     plain: Cluster, page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -68,6 +74,7 @@ async def test_every_example_of_a_page_runs(
     await Reader(_endpoints(plain), tmp_path).run(page)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("page", TLS_PAGES)
 async def test_every_example_of_a_page_with_tls_runs(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

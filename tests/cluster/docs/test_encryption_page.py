@@ -13,6 +13,7 @@ from tests.cluster.harness.encryption import set_keys
 from tests.cluster.harness.planted import files_with, new_secret
 
 
+@pytest.mark.long
 async def test_a_reader_follows_the_page_and_loses_no_data(tmp_path):
     secret, data, reader = new_secret(), tmp_path / "data", Reader("", tmp_path)
     steps = iter(blocks(ENCRYPTION_PAGE))

@@ -20,6 +20,7 @@ DEMO: Final = Path(__file__).resolve().parents[3] / "examples" / "owners" / "dem
 RUN_S: Final = 150.0
 
 
+@pytest.mark.long
 async def test_one_is_frozen_and_thawed_and_one_is_cut_off_and_reconciled() -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, DEMO, "--json", stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE

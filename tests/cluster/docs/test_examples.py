@@ -100,6 +100,7 @@ async def test_demo_survives_both_kills(source: Path, tmp_path: Path) -> None:
     assert not list(temporary.iterdir()), "the temporary folder was left"
 
 
+@pytest.mark.long
 async def test_demo_says_no_when_a_moved_file_was_altered(source: Path) -> None:
     code, output, errors = await run([DEMO, "--json", "--damage", "--source", source])
     assert code == 1, errors
@@ -114,6 +115,7 @@ async def test_demo_refuses_a_source_too_small_to_fail_in(tmp_path: Path) -> Non
     assert code == 2 and "needs 6" in errors
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize(("number", "expected"), [(signal.SIGINT, 130), (signal.SIGTERM, 130), (signal.SIGKILL, -9)])
 async def test_demo_leaves_no_process_however_it_ends(
@@ -138,6 +140,7 @@ async def test_demo_leaves_no_process_however_it_ends(
         assert not list(temporary.iterdir()), "the temporary folder was left"
 
 
+@pytest.mark.long
 async def test_demo_says_no_when_an_agent_dies_that_was_not_to(source: Path) -> None:
     async with running([DEMO, "--source", source]) as demo:
         while "stands by" not in (line := await line_of(demo)):

@@ -68,6 +68,7 @@ def addresses():
         yield free
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 async def test_an_operator_follows_the_page_and_gets_each_protection(tmp_path, addresses, monkeypatch):
     monkeypatch.chdir(tmp_path)

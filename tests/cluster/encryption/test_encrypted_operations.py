@@ -34,6 +34,7 @@ async def is_in_backup(secret, backup, key):
     return contains(plain.read_bytes(), secret)
 
 
+@pytest.mark.long
 async def test_backups_with_a_key_in_vault_outlast_changes_of_all_keys(tmp_path, keys, vault):
     mount, token_file = vault.mount("transit"), tmp_path / "token"
     vault.call("POST", f"{mount}/keys/node")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tallystick import Consistency, ops
 from tallystick_node.storage.encryption.folder import key_ids_of_files
 from tests.cluster.harness.cluster import Cluster
@@ -33,6 +35,7 @@ def senders(cluster, receiver):
     return [line.get("peer_id") for line in says(cluster.nodes[receiver], "snapshot_installed")]
 
 
+@pytest.mark.long
 async def test_each_node_stores_a_copy_with_its_own_key_also_after_a_kill(tmp_path, compacted, keys):
     copied(compacted, tmp_path)
     flags, secret = {"a": keys.flags, "c": make_keys(tmp_path / "other").flags}, new_secret()

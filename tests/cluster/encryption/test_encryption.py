@@ -26,6 +26,7 @@ from tests.cluster.harness.planted import contents, files_with, new_secret
 from tests.cluster.harness.snapshots import says, says_again
 
 
+@pytest.mark.long
 async def test_a_cluster_is_encrypted_node_by_node_while_clients_write(tmp_path, keys):
     secret, cluster = new_secret(), keys.cluster(tmp_path, plain="abc", contexts=False)
     with closing(FreeAddresses()) as addresses:

@@ -28,6 +28,7 @@ async def check_writes(cluster, writer):
     assert writer.acknowledged and all(log[seq] == f"write:{number}" for seq, number in writer.acknowledged.items())
 
 
+@pytest.mark.long
 async def test_no_file_has_an_agent_that_was_erased_under_load(tmp_path):
     secret = new_secret()
     async with Cluster(tmp_path) as cluster, cluster.connect(timeout_s=CHANGE_S) as client:

@@ -28,6 +28,7 @@ from tests.wait import until
 # ruff: noqa: F811 - fixtures
 
 
+@pytest.mark.long
 async def test_a_node_moves_through_all_services_and_needs_them_only_to_start(keys, softhsm, tmp_path, monkeypatch):
     softhsm.new_key("of the node")
     with VaultServer(tmp_path / "vault", tls=True) as vault, AwsServer() as aws:

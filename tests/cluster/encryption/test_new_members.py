@@ -59,6 +59,7 @@ async def test_with_require_encryption_a_plain_node_gets_nothing_until_it_has_a_
     assert not files_with(secret, tmp_path / "d")
 
 
+@pytest.mark.long
 async def test_a_plain_node_is_added_with_a_warning_and_serves_only_once_it_has_the_rules(keys, tmp_path):
     async def read_at_d(name):
         tls = client_tls(keys.certs, name)

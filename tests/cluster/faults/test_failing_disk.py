@@ -71,6 +71,7 @@ async def test_a_sync_that_fails_ends_the_worker_and_blames_no_edit(tmp_path: Pa
         assert not says(node, "update_set_aside") and not says(node, "contexts_put_aside")
 
 
+@pytest.mark.long
 async def test_a_read_only_file_system_stops_the_node_and_keeps_its_state(tmp_path: Path, disk: FailingDisk) -> None:
     async with Cluster(tmp_path, contexts=False, environment=disk.environment) as cluster, cluster.connect() as client:
         await client.agent("x").append(ops.set("/n", 1))

@@ -102,6 +102,7 @@ async def test_a_damaged_copy_that_waits_to_be_installed_is_dropped(tmp_path: Pa
         assert not (tmp_path / "b" / "state.db.next").exists()
 
 
+@pytest.mark.long
 async def test_damage_found_by_a_read_stops_the_node_and_nothing_wrong_is_answered(
     tmp_path: Path, compacted: Path
 ) -> None:
@@ -128,6 +129,7 @@ async def test_damage_found_by_a_read_stops_the_node_and_nothing_wrong_is_answer
             assert [mutation.payload async for mutation in there.agent("marked").log()] == [SECRET * 10]
 
 
+@pytest.mark.long
 async def test_a_copy_of_a_damaged_state_is_not_taken_and_another_node_asked(tmp_path: Path, compacted: Path) -> None:
     copied(compacted, tmp_path)
     async with Cluster(tmp_path, contexts=False, flags=SMALL_JOURNAL) as cluster, cluster.connect() as client:

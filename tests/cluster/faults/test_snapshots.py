@@ -189,6 +189,7 @@ async def test_a_receiver_killed_at_any_moment_starts_again_and_becomes_equal(tm
         assert [path.name for path in folder.glob("state.db.*")] == []
 
 
+@pytest.mark.long
 async def test_a_sender_killed_meanwhile_starts_again_and_another_gives_the_copy(
     tmp_path: Path, compacted: Path
 ) -> None:
@@ -213,6 +214,7 @@ async def test_a_sender_killed_meanwhile_starts_again_and_another_gives_the_copy
             assert left == []
 
 
+@pytest.mark.long
 async def test_appends_go_on_while_a_large_copy_is_made_and_taken(tmp_path: Path, compacted: Path) -> None:
     copied(compacted, tmp_path)
     flags = [*SMALL_JOURNAL, *PATIENT]
@@ -238,6 +240,7 @@ async def test_appends_go_on_while_a_large_copy_is_made_and_taken(tmp_path: Path
                 await writer.check(there, Consistency.LOCAL)
 
 
+@pytest.mark.long
 @pytest.mark.root
 async def test_a_receiver_without_room_waits_for_it(tmp_path: Path, compacted: Path) -> None:
     flags = [*SMALL_JOURNAL, "--disk-reserve-bytes=0"]

@@ -50,6 +50,7 @@ def test_commands_use_a_store_but_never_make_one(store: Store, tmp_path: Path) -
     assert [status["endpoint"] for status in json.loads(out)] == [str(store.folder)]
 
 
+@pytest.mark.long
 def test_a_store_is_backed_up_and_restored_into_another(store: Store, tmp_path: Path) -> None:
     backup, restored = tmp_path / "agents.tar", Store(tmp_path / "restored")
     assert command("backup", backup, "-e", store.folder)[0] == 0
@@ -109,6 +110,7 @@ with tallystick.sync.connect(sys.argv[1], timeout_s=60) as client:
 """
 
 
+@pytest.mark.long
 def test_an_agent_pauses_while_its_state_is_in_an_editor(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -124,6 +124,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
     made.close()
 
 
+@pytest.mark.long
 def test_a_folder_on_a_mac_and_all_of_its_files_are_fully_synced(store: Store, tmp_path: Path) -> None:
     mac = OtherSystem("darwin", tmp_path)
     holder = store.start(HOLD_LEASE.replace("lease()", "lease(ttl_s=3600)"), environment=mac.environment)
@@ -141,6 +142,7 @@ def test_a_folder_on_a_mac_and_all_of_its_files_are_fully_synced(store: Store, t
         assert name in synced
 
 
+@pytest.mark.long
 def test_the_test_kit_on_a_mac(tmp_path: Path) -> None:
     assert OtherSystem("darwin", tmp_path).python("-c", TEST_KIT) == "1\n1\n"
 

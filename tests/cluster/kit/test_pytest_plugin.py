@@ -114,6 +114,7 @@ def test_each_cluster_of_a_failed_test_is_reported_once_also_with_xdist(tmp_path
     assert "needs a list of texts as flags" in told["test_text"]
 
 
+@pytest.mark.long
 def test_a_shared_cluster_is_healed_or_replaced_between_tests(tmp_path):
     tests = """
         import asyncio, time

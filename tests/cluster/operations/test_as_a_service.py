@@ -95,6 +95,7 @@ def test_a_signal_to_the_group_stops_a_node_without_an_error(service: Service, n
     assert [line for line in service.lines() if line["level"] not in ("debug", "info")] == []
 
 
+@pytest.mark.long
 def test_clients_and_commands_need_no_home(service: Service) -> None:
     command = [*nameless(), sys.executable, "-c", AGENT, service.endpoint]
     agent = subprocess.run(command, env=BARE_ENVIRONMENT, cwd="/", capture_output=True, text=True, check=False)

@@ -12,6 +12,8 @@ import tarfile
 import time
 from pathlib import Path
 
+import pytest
+
 from tallystick import Client, ops
 from tallystick.retention import RetentionPolicy
 from tests.cluster.harness.backup import back_up, restore_words, restored, tallystick
@@ -64,6 +66,7 @@ async def check_written(client: Client, writers: list[Writer], acknowledged: lis
         assert list(log) == list(range(1, len(log) + 1))
 
 
+@pytest.mark.long
 async def test_a_changed_cluster_is_backed_up_under_load_and_restored_on_other_addresses(tmp_path: Path) -> None:
     backup = tmp_path / "backup.tar"
     async with Cluster(tmp_path / "old") as cluster, cluster.connect(timeout_s=CHANGE_S) as client:
@@ -147,6 +150,7 @@ async def test_the_commands_that_restore_prints_name_the_file_of_settings(tmp_pa
     assert "Restored node b of cluster new" in (await tallystick(*restore)).stdout
 
 
+@pytest.mark.long
 async def test_one_of_three_nodes_is_left_and_makes_a_new_cluster(tmp_path: Path) -> None:
     async with Cluster(tmp_path / "old") as cluster, cluster.connect() as client:
         async with client.context("plan") as context:
@@ -206,6 +210,7 @@ def kill_once_there(words: list[str], path: Path) -> None:
         process.kill()
 
 
+@pytest.mark.long
 async def test_a_killed_restore_is_run_again(tmp_path: Path) -> None:
     async with Cluster(tmp_path / "old", node_ids=["a"]) as cluster, cluster.connect() as client:
         await fill(client)

@@ -9,6 +9,8 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from tallystick import Client, connect, ops
 from tallystick.testing.wait import eventually
 from tests.cluster.harness.backup import tallystick
@@ -26,6 +28,7 @@ async def leave_free_pages(client: Client) -> None:
     await client.agent("gone").delete()
 
 
+@pytest.mark.long
 async def test_all_nodes_shrink_while_clients_write(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.connect(timeout_s=CHANGE_S) as client:
         await leave_free_pages(client)
@@ -55,6 +58,7 @@ async def test_all_nodes_shrink_while_clients_write(tmp_path: Path) -> None:
             assert plan.to_json()["m"] == {"before": 1}
 
 
+@pytest.mark.long
 async def test_no_node_stops_while_a_voter_is_down(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect() as client:
         await wait_version(cluster, 2)

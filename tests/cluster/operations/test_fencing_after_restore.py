@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import tallystick
 from tests.cluster.harness.backup import tallystick as run
 
@@ -18,6 +20,7 @@ async def epochs(store):
     return found
 
 
+@pytest.mark.long
 async def test_epochs_of_leases_and_claims_grow_with_each_restore_of_one_backup(tmp_path):
     async with tallystick.connect(tmp_path / "old") as client:
         async with client.context("plan"):
