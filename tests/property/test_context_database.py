@@ -138,6 +138,7 @@ def _check(events: list[Event]) -> None:
         assert event.epoch == epochs[guid]
 
 
+@pytest.mark.long
 @given(HISTORIES, st.data())
 @SETTINGS
 def test_batches_and_crashes_change_nothing(history: list[Command], data: st.DataObject) -> None:

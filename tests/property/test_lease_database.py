@@ -142,7 +142,7 @@ class Held:
             assert self.now.pop(event.target) == (event.epoch, event.holder)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(HISTORIES, st.data())
 @SETTINGS
 def test_batches_and_crashes_change_nothing(history: list[Command], data: st.DataObject) -> None:

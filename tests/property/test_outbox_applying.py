@@ -24,7 +24,7 @@ def as_client(operation: Operation) -> ClientOperation:
     return ClientOperation(ClientKind(operation.kind.name.lower()), format_pointer(operation.tokens), operation.value)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(VALUES, st.lists(operations(), min_size=1, max_size=8))
 @settings(max_examples=1500, deadline=None)
 def test_the_client_and_the_node_agree(root: JsonValue, changes: list[Operation]) -> None:

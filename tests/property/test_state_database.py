@@ -155,6 +155,7 @@ def _compare(database: Database, model: dict[str, ModelAgent]) -> None:
             assert read.checkpoint is not None
 
 
+@pytest.mark.long
 @given(HISTORIES, st.data())
 @SETTINGS
 def test_batches_caches_and_crashes_change_nothing(history: list[AgentCommand], data: st.DataObject) -> None:

@@ -72,7 +72,7 @@ def test_every_page_can_be_found_from_the_readme() -> None:
     assert set((ROOT / "docs").rglob("*.md")) <= reached
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_generated_pages_are_fresh() -> None:
     assert generate_docs.stale() == []
 

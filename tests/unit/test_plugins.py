@@ -50,6 +50,7 @@ def run_pytest(folder, files, *options, **variables):
     return done.returncode, done.stdout + done.stderr, record.read_text().splitlines()
 
 
+@pytest.mark.long
 def test_a_test_with_processes_gets_a_second_run_and_is_named(tmp_path):
     files = {"cluster/test_a.py": FAILS_ONCE, "unit/test_b.py": PASSES}
     code, output, named = run_pytest(tmp_path, files, "-n1", "--dist=loadgroup")

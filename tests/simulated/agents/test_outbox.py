@@ -546,6 +546,7 @@ class Dying:
             raise Crash
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["branch", "theirs"])
 @pytest.mark.parametrize("interferes", [False, True])

@@ -166,7 +166,7 @@ async def check_listing(client, selection):
     assert [(x.name, x.state, x.seq, x.hash, x.time_unix_ms, x.revision) for x in found] == wanted
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_older", [False, True], ids=["new", "older"])
 @settings(max_examples=25, deadline=None)
 @given(

@@ -201,6 +201,7 @@ async def meet(cluster: SimCluster, authors: list[Author], base: Model, of_node:
     return merged
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_replicas_show_what_the_model_shows(seed: int) -> None:

@@ -277,6 +277,7 @@ def test_a_worker_dies_alone_and_another_takes_its_place() -> None:
         cluster.run(scenario)
 
 
+@pytest.mark.long(keep=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("loss", ["rot", "lose"])

@@ -137,6 +137,7 @@ def test_nodes_agree_on_a_large_context_whose_node_dies_between_two_edits(
     play(scenario, nodes=3)
 
 
+@pytest.mark.long(keep=1)
 @both_ways
 def test_another_node_takes_the_rest_if_one_dies_amid_late_edits(how: str) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -323,6 +324,7 @@ def test_two_agents_that_stream_into_one_text_lose_nothing_in_compactions(tmp_pa
     play(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize("compactions", [1, 2])
 def test_a_learner_keeps_aside_what_only_it_holds(compactions: int, capsys: pytest.CaptureFixture[str]) -> None:
     async def scenario(cluster: SimCluster) -> None:

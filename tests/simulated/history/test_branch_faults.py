@@ -32,10 +32,12 @@ def with_lineage(monkeypatch: pytest.MonkeyPatch, wrong: object) -> None:
         monkeypatch.setattr(module, "ancestry", wrong)
 
 
+@pytest.mark.long
 def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert isinstance(run_seed(Plan(SEEDS[0], seconds=SECONDS, kinds=("kill",))), SeedPassed)
 
 
+@pytest.mark.long
 def test_later_checkpoints_of_a_parent_that_show_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def all_of_them(sql: SqliteConnection, log: LogRecord) -> list[AncestrySegment]:
         return [stretch._replace(before=MAX_INTEGER) for stretch in sound(sql, log)]
@@ -45,6 +47,7 @@ def test_later_checkpoints_of_a_parent_that_show_are_found(monkeypatch: pytest.M
     assert (failure.kind, "checkpoints" in failure.text) == ("branches", True)
 
 
+@pytest.mark.long
 def test_a_state_rebuilt_from_another_past_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """A branch that was never written to shows its parent as it is now."""
 

@@ -146,6 +146,7 @@ class Walk:
         assert (await self.agent(branch).read()).state == self._model.state(branch), self.trace
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("undoes", [False, True])

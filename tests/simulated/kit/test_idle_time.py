@@ -68,6 +68,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_lease_expires_at_the_same_time_and_nodes_recover_alike(fault):
@@ -207,6 +208,7 @@ def test_open_documents_go_on_after_a_day_and_edits_meet_after_a_partition():
     assert run(scenario, contexts=True)[0] == {"tasks": {"early": 1, "late": 2}}
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_a_day_is_skipped_while_a_document_watches_its_node(is_cut):

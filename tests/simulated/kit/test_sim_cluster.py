@@ -167,8 +167,8 @@ def test_a_seed_replays_byte_for_byte_in_another_process() -> None:
     assert trace_of(6) not in answers
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, range(2)), pytest.param(5, range(6, 9), marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, range(2)), (5, range(6, 9))])
 def test_seeds_keep_every_promise(nodes: int, seeds: range) -> None:
     for seed in seeds:
         outcome = run_seed(Plan(seed, nodes=nodes, seconds=12.0))

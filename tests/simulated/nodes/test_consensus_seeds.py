@@ -15,6 +15,7 @@ def _run(plan: Plan) -> SeedPassed:
     return outcome
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.parametrize(
     ("nodes", "seeds"),
     [
@@ -42,6 +43,7 @@ def test_members_change_and_promises_are_kept(seeds: range) -> None:
     assert sum(outcome.member_changes for outcome in passed) > 10
 
 
+@pytest.mark.long
 def test_a_member_alone_and_what_is_added() -> None:
     """The first one is not replaced: its settings name no other node, from which it could get the log."""
     kinds = ("add", "transfer", "kill", "power_cut", "partition")

@@ -111,6 +111,7 @@ def test_a_node_without_a_leader_refuses_reads_after_the_maximum_age(is_leader):
         cluster.run(scenario)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("listed_only", [False, True])
 def test_a_stray_node_joins_only_without_the_list(listed_only, caplog):

@@ -37,14 +37,14 @@ def forgets(_tables: SqlPayloadTables, _namespace: str, _agent: str) -> Mapping[
     return {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "name", "fault", "found"),
     [
         (core, "check", does_nothing, "was never put"),
-        pytest.param(core, "add_references", does_nothing, "and has|it is gone", marks=pytest.mark.long),
-        pytest.param(SqlPayloadTables, "remove_references_of_agent", forgets, "named nowhere", marks=pytest.mark.long),
-        pytest.param(PayloadCollectionTask, "collect", looks_away, "go not", marks=pytest.mark.long),
+        (core, "add_references", does_nothing, "and has|it is gone"),
+        (SqlPayloadTables, "remove_references_of_agent", forgets, "named nowhere"),
+        (PayloadCollectionTask, "collect", looks_away, "go not"),
     ],
 )
 def test_a_fault_is_found(

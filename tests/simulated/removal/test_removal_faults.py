@@ -72,6 +72,7 @@ async def assert_equal_rows(cluster):
     assert others == [first] * len(others)
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_each_request_has_one_effect_whatever_fails(seed):

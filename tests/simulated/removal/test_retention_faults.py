@@ -39,16 +39,19 @@ def another_state(tables: SqlRetentionTables, *args: Any) -> KeptState:
     return _state(tables, *args)._replace(state=b"{}", digest=hashlib.sha256(b"{}").digest())
 
 
+@pytest.mark.long
 def test_a_pinned_state_that_goes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SqlRetentionTables, "named", nothing)
     assert "is pinned, and its state is gone" in first_failure("retention").text
 
 
+@pytest.mark.long
 def test_another_state_at_the_anchor_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SqlRetentionTables, "state", another_state)
     assert "past-" in first_failure("retention").text
 
 
+@pytest.mark.long
 def test_what_is_held_and_goes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(core, "find_holds", nothing)
     monkeypatch.setattr(retention_reads, "find_holds", nothing)

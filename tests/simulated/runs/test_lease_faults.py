@@ -33,6 +33,7 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert isinstance(run_seed(Plan(SEEDS[0], seconds=SECONDS, kinds=("pause",))), SeedPassed)
 
 
+@pytest.mark.long
 def test_a_write_of_an_older_epoch_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(core, "check_epoch", lambda _tables, _target, _epoch: None)
     failure = first_failure()
@@ -47,6 +48,7 @@ def _whatever_the_mark(decide: Callable[[Tables, ExpireLease], Applied]) -> Call
     return hasty
 
 
+@pytest.mark.long
 def test_a_holder_given_up_before_its_time_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Renewals that came in between do not count, and the keeper does not hear of them."""
     decide_by(monkeypatch, ExpireLease, _whatever_the_mark(core.expire_lease))
@@ -60,6 +62,7 @@ def test_a_holder_given_up_before_its_time_is_found(monkeypatch: pytest.MonkeyPa
     assert (failure.kind, "before its time" in failure.text) == ("leases", True)
 
 
+@pytest.mark.long
 def test_two_holders_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     acquire = core.acquire_lease
 
@@ -74,6 +77,7 @@ def test_two_holders_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert failure.kind == "leases"
 
 
+@pytest.mark.long
 def test_a_lease_that_never_ends_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def looks_away(_keeper: LeaseExpiryTask) -> None:
         return

@@ -111,7 +111,7 @@ def test_a_lease_released_during_its_renewal_does_not_affect_the_others(monkeypa
     run(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_nodes_that_renew_one_lease_at_a_time_are_asked_so(monkeypatch: pytest.MonkeyPatch) -> None:
     together, single = 0, 0
     renew = LeaseServicer.RenewLease

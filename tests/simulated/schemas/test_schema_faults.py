@@ -32,7 +32,7 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert isinstance(run_seed(Plan(SEEDS[0], seconds=SECONDS, kinds=("pause",))), SeedPassed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_values_that_nobody_checks_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SchemaChecks, "_check_value", lambda *_: None)
     failure = first_failure()

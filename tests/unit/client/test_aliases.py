@@ -46,7 +46,7 @@ def test_commands() -> None:
         assert older.replace(f"{group} {old}", f"{group} {plain}") == newer
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unclear_words_are_refused_but_not_in_code() -> None:
     assert list(check_words.problems("no room on the disk")) == ['"room" is unclear here; write "space"']
     assert not list(check_words.problems("{room} bytes are free; see `disk_has_room` for rooms"))

@@ -60,6 +60,7 @@ def _record(plan: Plan, *, steady_state: bool) -> list[object]:
     return [*record, outcome.trace_hash]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "plan",

@@ -70,6 +70,7 @@ ENCRYPTED_RUNS = [  # all data look the same when they are encrypted
 ]
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("encrypted", "data", "change"), RUNS + ENCRYPTED_RUNS, indirect=["encrypted"])
 def test_every_changed_byte_is_refused(data: str, change: str) -> None:

@@ -69,7 +69,7 @@ SHORT = {
     ("leases", "all bits", 0),
     ("steps", "all bits", 0),
 }
-"""Of these, what `make test` runs: the state, the change, the first byte."""
+"""Of these, the ones that may run before each change lands: the state, the change, the first byte."""
 PAGE_BYTES = 512
 STATES = Subject(SubjectKind.STATE, "")
 MEMBERS = b"the members"
@@ -496,6 +496,7 @@ def test_reads_of_the_sound_state(sound: dict[str, Sound], tmp_path: Path, state
     assert found.count(MISSING) == missing  # of agents: one key, and the deletions of those that are there; a child
 
 
+@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "change", "step", "first"),

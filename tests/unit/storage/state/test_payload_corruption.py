@@ -94,8 +94,8 @@ def test_reads_of_the_sound_state(sound: Sound, tmp_path: Path) -> None:
     assert MISSING not in found
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("step", "first"), [(32, 0), pytest.param(8, 3, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize(("step", "first"), [(32, 0), (8, 3)])
 @plain_only
 def test_every_changed_byte_is_damage_or_no_matter(sound: Sound, tmp_path: Path, step: int, first: int) -> None:
     path, data = tmp_path / "state.db", sound.data
