@@ -58,6 +58,7 @@ def test_ports_without_tls_are_published_on_loopback_only() -> None:
     assert published == ["127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"]
 
 
+@pytest.mark.long
 @pytest.mark.root
 @pytest.mark.timeout(400)
 def test_start_replace_back_up_and_restore_as_the_page_says(network: Network) -> None:

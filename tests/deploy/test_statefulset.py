@@ -65,6 +65,7 @@ def test_the_first_start_waits_for_every_member(empty: Kubernetes) -> None:
     assert "leader" in empty.exec_documented("tallystick status")
 
 
+@pytest.mark.long
 def test_a_pod_that_lost_its_volume_is_replaced_each_time(cluster: Kubernetes) -> None:
     with load(cluster.network, "tallystick.tallystick.svc:7420"):
         for leader in (0, 1):
@@ -80,6 +81,7 @@ def test_a_pod_that_lost_its_volume_is_replaced_each_time(cluster: Kubernetes) -
     assert_all_have_the_data(cluster)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("volume", [False, True], ids=["with its volume", "without"])
 def test_a_pod_that_is_killed_while_it_joins_continues(cluster: Kubernetes, volume: bool) -> None:
     cluster.delete(2, volume=True)
@@ -93,6 +95,7 @@ def test_a_pod_that_is_killed_while_it_joins_continues(cluster: Kubernetes, volu
     assert_all_have_the_data(cluster)
 
 
+@pytest.mark.long
 def test_a_second_pod_of_one_name_does_not_replace_the_running_member(cluster: Kubernetes) -> None:
     lead(cluster, 0)
     cluster.manifests["StatefulSet", "tallystick"]["spec"]["template"]["spec"]["volumes"].append(
@@ -106,6 +109,7 @@ def test_a_second_pod_of_one_name_does_not_replace_the_running_member(cluster: K
     assert cluster.voters() == [0, 1, 2]
 
 
+@pytest.mark.long
 def test_two_lost_volumes_form_nothing_and_the_third_is_restored(cluster: Kubernetes, tmp_path: Path) -> None:
     cluster.delete(0, 1, volume=True)
     cluster.start(0, 1)
@@ -133,6 +137,7 @@ def restore(cluster: Kubernetes, *components: str) -> None:
     cluster.wait_ready()
 
 
+@pytest.mark.long
 def test_scaling_to_five_back_to_three_and_up_again(cluster: Kubernetes) -> None:
     with load(cluster.network, "tallystick:7420"):
         cluster.start(3, 4)
@@ -157,6 +162,7 @@ def test_scaling_to_five_back_to_three_and_up_again(cluster: Kubernetes) -> None
     assert_all_have_the_data(cluster)
 
 
+@pytest.mark.long
 def test_five_pods_replace_two_lost_volumes_in_turn_but_not_three(cluster: Kubernetes) -> None:
     cluster.start(3, 4)
     cluster.wait_ready()
@@ -183,6 +189,7 @@ def test_five_pods_replace_two_lost_volumes_in_turn_but_not_three(cluster: Kuber
     assert_keep_waiting(cluster, 0, 1, 2)
 
 
+@pytest.mark.long
 def test_a_rolling_update_under_load_with_names_that_come_late(cluster: Kubernetes) -> None:
     with load(cluster.network, "tallystick:7420"):
         for ordinal in (2, 1, 0):
@@ -200,6 +207,7 @@ def test_a_rolling_update_under_load_with_names_that_come_late(cluster: Kubernet
     assert_all_have_the_data(cluster)
 
 
+@pytest.mark.long
 def test_nodes_and_clients_keep_looking_up_a_missing_name(network: Network) -> None:
     members = ["--member=a=127.0.0.1:7421,127.0.0.1:7420", "--member=b=peer.test:7421,peer.test:7420"]
     addresses = ["--client-address=127.0.0.1:7420", "--peer-address=127.0.0.1:7421"]
@@ -211,6 +219,7 @@ def test_nodes_and_clients_keep_looking_up_a_missing_name(network: Network) -> N
     until_sync(lambda: network.misses.count("peer.test") > 28, "the node has looked it up often", within_s=WITHIN_S)
 
 
+@pytest.mark.long
 def test_with_tls_a_backup_goes_to_s3_and_is_restored(network: Network) -> None:
     cluster = Kubernetes(network, render_own(network.folder, "tls", "s3"))
     issue_certificates(cluster)
