@@ -158,6 +158,7 @@ def test_a_pause_outlasts_its_page_and_an_edit_keeps_all_other_values(tab, clien
         until_sync(lambda: agent.get_state()["seen"] == 7)
 
 
+@pytest.mark.long
 def test_an_edit_of_a_value_that_the_run_changes_shows_the_conflict_and_the_value_that_it_replaces(tab, client):
     with counting(client, "worker") as agent:
         dialog = begin(show(tab, agent), "Edit state")
@@ -232,6 +233,7 @@ def test_steps_of_a_dead_program_are_settled_while_its_successor_runs(tab, clien
     assert [each.cause for each in written(agent)] == ["console:settle"] * 2
 
 
+@pytest.mark.long
 def test_a_step_that_a_restart_repeats_is_not_offered_to_settle(tab, client):
     steps = client.agent("drafter").steps
     steps.begin(f"run::{'a' * 16}:99999999:shop.draft:{'b' * 16}:1")
@@ -242,6 +244,7 @@ def test_a_step_that_a_restart_repeats_is_not_offered_to_settle(tab, client):
     expect(page.get_by_role("button", name="Settle run::")).to_have_count(0)
 
 
+@pytest.mark.long
 def test_a_large_state_is_edited_in_parts_and_exported(tab, client, tmp_path):
     with counting(client, "team/worker", text="x" * 1_000_000) as agent:
         page = show(tab, agent)
@@ -283,6 +286,7 @@ def guarded(tmp_path_factory):
         yield admin, (cluster.token_endpoint("a"), "-n", "crm", "--tls-ca", cluster.ca_file, "--token-file", token)
 
 
+@pytest.mark.long
 def test_missing_rights_are_a_sentence_and_the_end_of_the_console_ends_its_pauses(browser, guarded):
     admin, options = guarded
     admin.agent("bob/mail").save({"n": 1})
@@ -306,6 +310,7 @@ def is_pause_asked(client, agent):
     return client.agent(name).describe_lease().is_held
 
 
+@pytest.mark.long
 def test_a_read_only_console_offers_only_the_export_and_warns_that_it_is_plain(browser, guarded):
     admin, options = guarded
     agent = admin.agent("ann/idle")

@@ -82,6 +82,7 @@ def test_without_the_right_to_read_only_questions_to_answer_are_shown(guarded):
     expect(page.get_by_role("region", name="Open questions")).to_be_hidden()
 
 
+@pytest.mark.long
 def test_with_the_right_to_read_each_write_is_refused_and_without_it_the_content_goes(guarded):
     _, admin, tab = guarded
     fill(admin, "bob/source").read()
@@ -141,6 +142,7 @@ def test_a_dialog_of_the_overview_closes_when_its_agent_is_erased(tab, client):
     until_sync(lambda: not is_in_page(tab.page, "private"))
 
 
+@pytest.mark.long
 def test_an_outage_is_reported_once_and_the_page_continues_after_it(guarded):
     cluster, admin, tab = guarded
     agent = fill(admin, "ann/outage")
@@ -162,6 +164,7 @@ def test_an_outage_is_reported_once_and_the_page_continues_after_it(guarded):
     expect(alerts(page)).to_have_count(0)
 
 
+@pytest.mark.long
 def test_an_export_that_fails_leaves_no_file(guarded):
     cluster, admin, tab = guarded
     page = tab.open(agent_path("crm", fill(admin, "ann/export").name))
@@ -177,6 +180,7 @@ def test_an_export_that_fails_leaves_no_file(guarded):
         cluster.start("a")
 
 
+@pytest.mark.long
 def test_removed_history_is_explained_and_an_erased_agent_leaves_the_page(tab, client):
     agent = fill(client, "customer")
     page = tab.open(agent_path(client.namespace, agent.name, seq=5, base=1))
@@ -203,6 +207,7 @@ def test_removed_history_is_explained_and_an_erased_agent_leaves_the_page(tab, c
     expect(point_of(page).get_by_role("tabpanel")).to_contain_text("second: 1")
 
 
+@pytest.mark.long
 def test_a_state_of_the_largest_size_is_shown_compared_and_edited_in_parts(tab, client):
     agent = client.agent("large")
     for number in range(16):
@@ -250,6 +255,7 @@ def released_node(tmp_path):
             node.terminate()
 
 
+@pytest.mark.long
 def test_nodes_of_the_released_version_lack_only_the_parts_from_the_timeline(browser, released_node):
     with tallystick.sync.connect(released_node, namespace="crm", timeout_s=60) as client:
         agent = fill(client, "mail")

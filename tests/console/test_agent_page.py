@@ -70,6 +70,7 @@ def test_a_point_by_click_keyboard_and_address(tab, demo):
     expect(page.get_by_role("alert").filter(has_text="nowhere")).to_contain_text("is not a seq")
 
 
+@pytest.mark.long
 def test_the_keyboard_alone_reaches_each_control_and_shows_its_focus(tab, demo):
     page = tab.open(log_path(demo, "planner", seq=18))
     expect(lists_of(page).get_by_role("listitem")).to_have_count(12)
@@ -119,6 +120,7 @@ def test_writers_reads_leases_and_branches(tab, demo):
     expect(point).to_contain_text("Two of five rivals")
 
 
+@pytest.mark.long
 def test_knew_says_how_far_a_context_was_read_and_leads_there(tab, client):
     with client.context("plan") as plan:
         for number in range(3):
@@ -206,6 +208,7 @@ def test_the_end_is_live_and_a_chosen_point_stays(tab, client):
     expect(point_of(page).get_by_text("again: 4")).to_be_visible()
 
 
+@pytest.mark.long
 def test_zoom_reads_more_detail(tab, client):
     agent = client.agent("long")
     for number in range(4):
@@ -254,6 +257,7 @@ def test_logs_without_mutations(tab, client):
     expect(page.get_by_role("alert")).to_have_count(0)
 
 
+@pytest.mark.long
 def test_checkpoints_are_read_by_page(tab, client):
     agent = client.agent("a")
     for number in range(14):

@@ -57,6 +57,7 @@ def recording_browser(tmp_path):
     return program, arguments
 
 
+@pytest.mark.long
 def test_a_second_console_opens_a_folder_in_the_same_browser_and_ends_cleanly(tab, tmp_path, recording_browser):
     program, arguments = recording_browser
     first = tab.open("/")
@@ -92,6 +93,7 @@ def test_a_second_console_opens_a_folder_in_the_same_browser_and_ends_cleanly(ta
             assert third.stop(signal.SIGTERM) == 0
 
 
+@pytest.mark.long
 def test_without_nodes_it_says_so_and_goes_on():
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))

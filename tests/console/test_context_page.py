@@ -90,6 +90,7 @@ def test_shows_each_kind_presence_and_overlaps_live(tab, client, bob):
         expect(region(page, "Here now")).to_contain_text("Nobody")
 
 
+@pytest.mark.long
 def test_pages_through_history_and_compares_points(tab, client):
     with client.context("plan") as plan:
         count_to(plan, 3)
@@ -132,6 +133,7 @@ def test_pages_through_history_and_compares_points(tab, client):
     expect(point).to_have_count(0)
 
 
+@pytest.mark.long
 def test_follows_creation_compaction_node_change_and_deletion(tab, client, cluster):
     page = tab.open(paths.context_path(client.namespace, "plan"))
     history, point = region(page, "History"), region(page, "Earlier content")

@@ -3,6 +3,7 @@
 import contextlib
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from tallystick import ops
@@ -81,6 +82,7 @@ def test_it_follows_changes_and_keeps_the_focus(tab, client):
     expect(names(page)).to_have_text(["b"])
 
 
+@pytest.mark.long
 def test_long_lists_come_in_parts(tab, client):
     agents = [f"agent-{number:03}" for number in range(2 * limits.AGENTS + 1)]
     with client.transaction() as team:
@@ -103,6 +105,7 @@ def test_long_lists_come_in_parts(tab, client):
     tab.screenshots("overview-long")
 
 
+@pytest.mark.long
 def test_many_namespaces_are_a_list_to_choose_from(tab, client, cluster):
     for number in range(limits.NAMESPACE_LINKS + 1):
         with cluster.connect(f"{client.namespace}-{number}") as other:
@@ -137,6 +140,7 @@ def test_stored_text_and_the_address_are_shown_as_text(tab, client):
     assert page.locator("img").count() == 0
 
 
+@pytest.mark.long
 def test_a_node_that_is_down_is_marked_until_it_is_back(tab, cluster):
     follower = cluster.others(cluster.wait_for_leader())[0]
     roles = part(tab.open("/"), "Nodes").locator(".ts-tag")
@@ -149,6 +153,7 @@ def test_a_node_that_is_down_is_marked_until_it_is_back(tab, cluster):
     expect(role).to_have_text("follower")
 
 
+@pytest.mark.long
 def test_with_few_rights_each_part_shows_what_it_may_and_recovers_after_an_outage(browser, tmp_path):
     grants = [
         {"to": ["ann"], "may": ["read"], "namespace": "crm", "agents": ["ann/*"]},
