@@ -27,10 +27,9 @@ class FrozenClocks:
         self._looked_s = cluster.now_s
         self._lags_s: dict[str, float | None] = {}
         self._stood_s: dict[str, float] = {}
-        self._voters: Sequence[str] = cluster.node_ids
         self._spans: list[tuple[float, float, float]] = []
 
-    def look(self) -> None:
+    def look(self, voters: Sequence[str]) -> None:
         """Note the worst that can have been true since the last look."""
         nodes, before = self._cluster.nodes, self._lags_s
         self._lags_s = {name: self._lag_s(name) for name, node in nodes.items() if node._node is not None}
@@ -41,9 +40,7 @@ class FrozenClocks:
                 earlier_s = before.get(name)
                 lag_s = self._lags_s.get(name, earlier_s)
                 worst[name] = None if lag_s is None or earlier_s is None else max(lag_s, earlier_s + stood_s)
-            if node._node is not None and (raft := node._node._parts.replica.raft).is_leader:
-                self._voters = raft.members.voter_ids
-        if (lag_s := min(majority_lag_s(worst, self._voters), sum(self._stood_s.values()))) > 0:
+        if (lag_s := min(majority_lag_s(worst, voters), sum(self._stood_s.values()))) > 0:
             self._spans.append((self._looked_s, self._cluster.now_s, lag_s))
         self._looked_s = self._cluster.now_s
 

@@ -104,14 +104,18 @@ class WorkflowLoad:
         return self._workers[place]
 
     async def _watch_clocks(self) -> None:
-        """Cluster time follows the clocks that agree with the median, so one wrong clock of three excuses nothing."""
+        """Cluster time follows the voters' clocks near their median, so one wrong clock of three excuses nothing."""
+        nodes, voters = self._cluster.nodes, tuple(self._cluster.node_ids)
         while True:
-            offsets_s = [node.machine.wall_offset_s for node in self._cluster.nodes.values()]
+            rafts = [node._node._parts.replica.raft for node in nodes.values() if node._node is not None]
+            if leaders := [raft for raft in rafts if raft.is_leader]:
+                voters = tuple(max(leaders, key=lambda raft: raft.term).members.voter_ids)
+            offsets_s = [nodes[name].machine.wall_offset_s for name in voters]
             low_s, high_s = statistics.median_low(offsets_s), statistics.median_high(offsets_s)
             for offset_s in offsets_s:
                 if low_s - CLOCKS_AGREE_S <= offset_s <= high_s + CLOCKS_AGREE_S:
                     self._offsets_s.setdefault(offset_s, self._cluster.now_s - _LOOK_S)
-            self._frozen.look()
+            self._frozen.look(voters)
             await asyncio.sleep(_LOOK_S)
 
     def _clock_error_s(self, set_s: float, fired_s: float) -> float:
