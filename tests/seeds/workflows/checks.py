@@ -33,7 +33,7 @@ async def broken(
     counts = Counter((run.agent, run.id if run.parent is None else "") for run in runs)
     complaints += [f"ends: {agent} has {count} runs {name}" for (agent, name), count in counts.items() if count > 1]
     written = Counter[str]()
-    for agent in {run.agent for run in runs} - {SCHEDULED}:
+    for agent in sorted({run.agent for run in runs} - {SCHEDULED}):
         written.update(cast("dict[str, list[str]]", await client.agent(agent).get_state() or {}).get("log", ()))
     complaints += [f"writes: {site} was written {count} times" for site, count in written.items() if count > 1]
     for story in records.stories:
