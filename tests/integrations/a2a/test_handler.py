@@ -25,6 +25,8 @@ from a2a.utils.errors import TaskNotFoundError
 from tallystick.integrations.a2a import TallystickTaskStore
 from tests.integrations.a2a.harness import ANN, BOB, CANCELED, COMPLETED, WAITING, WORKING, log_bytes
 
+pytestmark = pytest.mark.long
+
 CARD = AgentCard(
     name="writer",
     description="Writes lines.",

@@ -6,7 +6,10 @@ import json
 import uuid
 
 import claude_agent_sdk as sdk
+import pytest
 from claude_agent_sdk._internal.session_resume import materialize_resume_session
+
+pytestmark = pytest.mark.long
 
 
 def conversation(session_id, turns):

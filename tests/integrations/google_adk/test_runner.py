@@ -33,6 +33,7 @@ async def turn(runner, text, **options):
     return [each async for each in runner.run_async(user_id="ann", session_id="s", new_message=said(text), **options)]
 
 
+@pytest.mark.long
 async def test_another_service_continues_a_conversation_with_parallel_tools(service, other):
     await turn(runner_of(service), "buy tea milk")
     await turn(runner_of(other), "thanks")
@@ -41,12 +42,14 @@ async def test_another_service_continues_a_conversation_with_parallel_tools(serv
     assert stored.state == {"tea": True, "milk": True, "user:customer": True}
 
 
+@pytest.mark.long
 async def test_streamed_text_is_stored_once(service):
     events = await turn(runner_of(service), "hi", run_config=RunConfig(streaming_mode=StreamingMode.SSE))
     assert [bool(each.partial) for each in events] == [True, False]
     assert texts(await get(service)) == ["hi", "seen 1"]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:ParallelAgent is deprecated:DeprecationWarning")
 async def test_parallel_agents_share_a_session(service):
     clerks = [LlmAgent(name=f"c{n}", model=Scripted(), tools=[add], output_key=f"said{n}") for n in range(4)]
@@ -56,6 +59,7 @@ async def test_parallel_agents_share_a_session(service):
     assert set(stored.state) == {"tea", "user:customer", "said0", "said1", "said2", "said3"}
 
 
+@pytest.mark.long
 async def test_a_rewind_restores_state_and_history(service, other):
     runner = runner_of(service)
     await turn(runner, "buy tea")
@@ -66,6 +70,7 @@ async def test_a_rewind_restores_state_and_history(service, other):
     assert (stored.state["tea"], stored.state["milk"], texts(stored)[-1]) == (True, None, "seen 5")
 
 
+@pytest.mark.long
 async def test_a_run_stops_when_another_writer_overtakes_it(service, other):
     async def add(item: str) -> str:
         """Write to the session from elsewhere."""
@@ -77,6 +82,7 @@ async def test_a_run_stops_when_another_writer_overtakes_it(service, other):
     assert texts(await get(service)) == ["buy tea", "tea"]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.EXPERIMENTAL. feature BUFFERED_SESSION_SERVICE:UserWarning")
 async def test_the_buffering_service_writes_batches_through_it(service):
     buffered = pytest.importorskip("google.adk.sessions._buffered_session_service", reason="not in older versions")
@@ -87,6 +93,7 @@ async def test_the_buffering_service_writes_batches_through_it(service):
     assert texts(await get(service)) == ["buy tea", "seen 3", "thanks", "seen 5"]
 
 
+@pytest.mark.long
 def test_blocking_runs_on_a_folder_that_is_opened_again(tmp_path):
     for expected in (["seen 1", "seen 3"], ["seen 5", "seen 7"]):
         with TallystickSessionService(tmp_path / "agents") as service:
@@ -97,12 +104,14 @@ def test_blocking_runs_on_a_folder_that_is_opened_again(tmp_path):
             assert [each.content.parts[0].text for each in events] == expected
 
 
+@pytest.mark.long
 async def test_a_blocking_run_beside_the_loop_that_has_used_the_service(service):
     await create(service)
     assert len(list(runner_of(service).run(user_id="ann", session_id="s", new_message=said("hi")))) == 1
     assert texts(await get(service)) == ["hi", "seen 1"]
 
 
+@pytest.mark.long
 def test_the_page_and_the_service_that_it_registers(run_page, tmp_path):
     run_page("docs/integrations/google-adk.md")
     with create_session_service_from_options(base_dir=tmp_path, session_service_uri="tallystick://") as service:
@@ -110,6 +119,7 @@ def test_the_page_and_the_service_that_it_registers(run_page, tmp_path):
         assert asyncio.run(get(service, made.id)) == made
 
 
+@pytest.mark.long
 def test_the_example_continues_in_a_second_process(run_example):
     assert "The cart has: tea." in run_example("integrations/google_adk_cart.py", "tea")
     assert "The cart has: tea, milk." in run_example("integrations/google_adk_cart.py", "milk")

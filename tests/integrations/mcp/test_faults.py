@@ -17,6 +17,8 @@ from tallystick.testing.proxy import Proxy
 from tests.integrations.mcp.host import Host
 from tests.wait import until_sync
 
+pytestmark = pytest.mark.long
+
 
 class LinkedHost(Host):
     """With a server in this process, whose client is pinned to a proxy: the command would find the other nodes."""

@@ -3,6 +3,7 @@
 import threading
 
 import psutil
+import pytest
 from strands import Agent
 from strands.session import SnapshotSessionManager
 from strands.vended_memory_stores.file_memory_store import FileMemoryStore
@@ -10,6 +11,8 @@ from strands.vended_memory_stores.file_memory_store import FileMemoryStore
 import tallystick.sync
 from examples.integrations.strands_session import CountingModel
 from tallystick.integrations.strands import TallystickStorage
+
+pytestmark = pytest.mark.long
 
 
 def agent_of(storage, **options):
