@@ -17,7 +17,14 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
-COMMITS = {"0.1.0": "d1c630b", "0.2.0": "e3ad6791"}
+COMMITS = {"0.1.0": "d1c630b", "0.2.0": "e3ad6791", "0.3.0": "941b81f5"}
+NEWEST = "0.3.0"
+UPGRADES = {"0.3.0": ("v0_3/rolling", "v0_3/workers"), "0.2.0": ("rolling",), "0.1.0": ("rolling", "rolling-access", "mixed")}
+"""The checks that run a release beside this version."""
+
+WITH_FRAMEWORKS = ("v0_2/program surface", "v0_3/program surface http", "v0_2/opens frameworks", "v0_3/opens langgraph")
+"""These checks spend most of their time importing the frameworks, so they share a process."""
+
 UV = (sys.executable, "-m", "uv", "--quiet")
 STEP_S = 1800
 """A step that takes this long hangs, and is ended."""
@@ -26,7 +33,7 @@ FRAMEWORKS = ("a2a", "claude_agent_sdk", "google_adk", "langgraph", "mcp", "open
 UNPINNED = ("mcp",)
 """Strands does not accept the newest version of this package, and all frameworks share one environment."""
 
-TOOLS = ("hypothesis", "psutil", "pytest", "pytest-asyncio")
+TOOLS = ("httpx2", "hypothesis", "psutil", "pytest", "pytest-asyncio")
 FOR_EXAMPLES = ("langgraph-checkpoint-sqlite",)
 
 
@@ -78,7 +85,7 @@ class Checks:
         integrations = ROOT / "tests" / "integrations"
         wanted = [tomllib.loads((integrations / name / "versions.toml").read_text()) for name in FRAMEWORKS]
         pins = [f"{name}=={version}" for each in wanted for name, version in each["newest"].items() if name not in UNPINNED]
-        extras = ",".join(["encryption", "pydantic", *(each["extra"] for each in wanted)])
+        extras = ",".join(["encryption", "http", "pydantic", *(each["extra"] for each in wanted)])
         dev = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["dev"]
         tools = [each for each in dev if each.replace(">", "=").split("=")[0] in TOOLS]
         until = runpy.run_path(str(integrations / "__main__.py"))["RELEASED_UNTIL"]
@@ -91,44 +98,46 @@ class Checks:
 
 
 async def all_checks(checks: Checks, *, is_quick: bool) -> None:
-    """Run three sequences of checks side by side. They use different ports."""
+    """Run sequences of checks side by side, the longest first. They use different ports."""
     new = sys.executable
-    parts = ["surface"] if is_quick else []
 
-    async def second_release() -> None:
+    async def with_frameworks() -> None:
         if python := await checks.install_frameworks():
-            await checks.check(python, "v0_2/program", *parts)
-            await checks.check(python, "v0_2/opens", "frameworks")
-        await checks.check(new, "v0_2/opens", "folder", "encrypted", "cluster")
+            await checks.check(python, "together.py", *WITH_FRAMEWORKS)
+            for script in () if is_quick else ("v0_3/program", "v0_2/program"):
+                await checks.check(python, script, "outputs", "examples")
 
     async def first_release() -> None:
-        await checks.check(new, "opens")
-        await checks.check(new, "program", *parts)
+        await checks.check(new, "opens", *(["--quick"] if is_quick else []))
+        await checks.check(new, "program", *(["surface"] if is_quick else []))
+
+    async def later_releases() -> None:
+        await checks.check(new, "v0_2/opens", "folder", "encrypted", "cluster")
+        await checks.check(new, "v0_3/opens", "runs")
 
     async def upgrades() -> None:
-        if old := await checks.install_release("0.2.0"):
-            await checks.check(new, "rolling", old, new, of="0.2.0")
-        if not is_quick and (old := await checks.install_release("0.1.0")):
-            for script in ("rolling", "rolling-access", "mixed"):
-                await checks.check(new, script, old, new, of="0.1.0")
+        for version in [NEWEST] if is_quick else UPGRADES:
+            if old := await checks.install_release(version):
+                for script in UPGRADES[version]:
+                    await checks.check(new, script, old, new, of=version)
 
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     async with asyncio.TaskGroup() as group:
-        for sequence in (upgrades, first_release, second_release):
+        for sequence in (with_frameworks, upgrades, first_release, later_releases):
             group.create_task(sequence())
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="run PYTHON", description="Checks the installed version against all releases.")
-    parser.add_argument("--quick", action="store_true", help="only open the data, compare the surfaces, and upgrade from the newest release")
+    parser.add_argument("--quick", action="store_true", help="only open the data, compare the surfaces, and run beside the newest release")
     is_quick = parser.parse_args().quick
-    for version in ["0.2.0"] if is_quick else COMMITS:
+    for version in [NEWEST] if is_quick else COMMITS:
         if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{COMMITS[version]}^{{commit}}"], capture_output=True, check=False).returncode:
             sys.exit(f"This clone lacks commit {COMMITS[version]}, release {version}. Fetch the whole history with `git fetch --unshallow`.")
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="released-", ignore_cleanup_errors=True) as folder:
-        checks = Checks(Path(folder), at_once=3 if is_quick else 2)  # Examples have short deadlines, so they get more CPU.
+        checks = Checks(Path(folder), at_once=4 if is_quick else 2)  # Examples have short deadlines, so they get more CPU.
         try:
             asyncio.run(all_checks(checks, is_quick=is_quick))
         except (KeyboardInterrupt, asyncio.CancelledError):

@@ -1,20 +1,26 @@
-"""What the checks of 0.2.0 share. Importing this module makes the modules of the parent folder importable."""
+"""What the checks of 0.2.0 and later releases share. Importing this module makes the modules of the parent folder importable."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
+import functools
+import hashlib
 import json
 import logging
 import os
+import re
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Mapping
+import traceback
+from collections.abc import AsyncIterator, Callable, Mapping
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent))
@@ -23,7 +29,6 @@ import tallystick  # noqa: E402
 from nodes import Failed, command_line, environment  # noqa: E402
 from reading import differences, read_namespace  # noqa: E402
 
-RELEASE = "0.2.0"
 WITHIN_S = 90.0
 """The deadline of one call, command or condition. It is long because the machine may be busy."""
 
@@ -41,16 +46,30 @@ def script(name: str) -> ModuleType:
     return module
 
 
-def may_record(*files: Path) -> None:
-    """Refuse to record with another version than the release, or to replace a record."""
-    if tallystick.__version__ != RELEASE:
-        raise SystemExit(f"Only version {RELEASE} may record; this is {tallystick.__version__}.")
-    if existing := [file.name for file in files if file.exists()]:
-        raise SystemExit(f"The release is recorded already, in {' and '.join(existing)}.")
+class Release(NamedTuple):
+    """A release, and the folder of its records."""
+
+    version: str
+    commit: str
+    folder: Path
+
+    def may_record(self, *files: Path) -> None:
+        """Refuse to replace a record, or to record with other code. Many commits share a version, so compare the files."""
+        if existing := [file.name for file in files if file.exists()]:
+            raise SystemExit(f"The release is recorded already, in {' and '.join(existing)}.")
+        installed = Path(tallystick.__file__).parent.parent
+        for line in run(HERE.parents[2], "git", "ls-tree", "-r", self.commit, "client/tallystick", "node/tallystick_node").splitlines():
+            _, _, blob, name = line.split(maxsplit=3)
+            file = installed / name.partition("/")[2]
+            if not file.exists() or hashlib.sha1(b"blob %d\0%b" % (file.stat().st_size, file.read_bytes())).hexdigest() != blob:
+                raise SystemExit(f"Only an installation of commit {self.commit} may record, and {file} is not from it.")
+
+
+RELEASE = Release("0.2.0", "e3ad6791", HERE)
 
 
 class Findings:
-    """Compares what a check sees with what 0.2.0 saw. Without `expected`, it only collects that in `seen`."""
+    """Compares what a check sees with what the release saw. Without `expected`, it only collects that in `seen`."""
 
     def __init__(self, expected: Mapping[str, Any] | None) -> None:
         self.expected, self.count = expected, 0
@@ -68,6 +87,27 @@ class Findings:
             self.add(line)
 
 
+@contextlib.asynccontextmanager
+async def reported(found: Findings, what: str) -> AsyncIterator[None]:
+    """Count an exception of the block as a difference, so that the other checks still run."""
+    try:
+        async with asyncio.timeout(5 * WITHIN_S):
+            yield
+    except Exception as error:  # noqa: BLE001 - every failure is reported
+        ours = [each for each in traceback.extract_tb(error.__traceback__) if Path(each.filename).is_relative_to(HERE.parent)]
+        places = ", ".join(f"{Path(each.filename).name}:{each.lineno}" for each in ours if each.filename != __file__)
+        found.add(f"{what}: {type(error).__name__}: {' '.join(str(error).split())[:900]} (at {places})")
+
+
+@contextlib.asynccontextmanager
+async def timed(found: Findings, what: str) -> AsyncIterator[None]:
+    """Do the same as `reported`, and print how long the block took."""
+    began = time.monotonic()
+    async with reported(found, what):
+        yield
+    print(f"[{time.monotonic() - began:5.1f} s] {what}", flush=True)
+
+
 def equal(found: Any, expected: Any) -> None:
     """Like `assert found == expected`, with both values in the message."""
     if found != expected:
@@ -81,16 +121,16 @@ async def refused(call: Any, reason: str) -> None:
     except tallystick.TallystickError as error:
         equal(error.reason.value, reason)
     else:
-        raise AssertionError(f"a call succeeded that 0.2.0 refused as {reason}")
+        raise AssertionError(f"a call succeeded that the release refused as {reason}")
 
 
-async def until(holds: Callable[[], Any], what: str) -> None:
+async def until(holds: Callable[[], Any], what: str, pause_s: float = 0.1) -> None:
     """Wait until a function, which may be a coroutine function, returns something true."""
     deadline = time.monotonic() + WITHIN_S
     while not (await result if asyncio.iscoroutine(result := holds()) else result):
         if time.monotonic() > deadline:
             raise Failed(f"waited {WITHIN_S:.0f} s in vain until {what}")
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(pause_s)
 
 
 def connect(where: Path | str, **options: Any) -> tallystick.Client:
@@ -111,6 +151,14 @@ def run(folder: Path, *words: Any, variables: Mapping[str, str] | None = None, c
 def command(folder: Path, *words: Any, variables: Mapping[str, str] | None = None) -> str:
     """Run `tallystick WORDS` in a folder."""
     return run(folder, *command_line(), *words, variables=variables)
+
+
+@functools.cache
+def pytest_names() -> list[str]:
+    """List the fixtures and options of the test kit's plugin, as pytest shows them."""
+    with tempfile.TemporaryDirectory() as folder:
+        said = "".join(run(Path(folder), sys.executable, "-m", "pytest", "-p", "no:cacheprovider", option) for option in ("--fixtures", "--help"))
+    return sorted(set(re.findall(r"^(?: +(?=--))?(--tallystick-[\w-]+|tallystick_\w+)", said, re.MULTILINE)))
 
 
 async def stores_closed(folder: Path) -> None:
