@@ -28,6 +28,16 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
+def result_of(future: concurrent.futures.Future[T]) -> T:
+    """Wait for a future. Its own `result` returns None for an error that is false, such as one with a length of 0."""
+    if (error := future.exception()) is None:
+        return future.result()
+    try:
+        raise error
+    finally:
+        del error, future  # The traceback refers to this frame.
+
+
 def run_with_callbacks(
     loop: asyncio.AbstractEventLoop, submit: Submit[T], make: Callable[[CallerThread], Coroutine[object, None, T]]
 ) -> T:
@@ -45,7 +55,7 @@ def run_with_callbacks(
     try:
         while (errand := errands.get()) is not None:
             errand()
-        return future.result()
+        return result_of(future)
     except BaseException:
         future.cancel()  # interrupted; no effect on a finished future
         raise

@@ -17,7 +17,7 @@ from contextvars import copy_context
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
-from tallystick._blocking.caller_thread import CallerThread, run_with_callbacks
+from tallystick._blocking.caller_thread import CallerThread, result_of, run_with_callbacks
 from tallystick._rpc.forks import check_real_threads, forked_error
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided
@@ -53,7 +53,7 @@ class Portal:
         """
         future = self.submit(coroutine)
         try:
-            return future.result()
+            return result_of(future)
         except concurrent.futures.CancelledError:
             raise Undecided("the client was closed before the call finished") from None
         except BaseException:

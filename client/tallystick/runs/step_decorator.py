@@ -15,7 +15,7 @@ from tallystick._util.must_await import MustAwait
 from tallystick.errors import Invalid
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
-from tallystick.runs.step_function import EFFECT_KEY, StepFunction, step_function
+from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -161,7 +161,7 @@ def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
     def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            with _outside_run(decorated, kwargs):
+            with _outside_run(decorated, kwargs), Unfreezing():
                 return decorated.function(*args, **kwargs)
         try:
             return scope.run.call_from_thread(scope, decorated.call(args, kwargs))
@@ -181,7 +181,7 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
     async def call(*args: object, **kwargs: object) -> object:
         scope = CURRENT.get()
         if scope is None:
-            with _outside_run(decorated, kwargs):
+            with _outside_run(decorated, kwargs), Unfreezing():
                 return await cast("Awaitable[object]", decorated.function(*args, **kwargs))
         try:
             return await scope.run.call_async(scope, decorated.call(args, kwargs))

@@ -20,7 +20,7 @@ from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import check_label, function_name, once_name
 from tallystick.runs.json_conversion import Types, argument_json, is_argument
-from tallystick.runs.retry import RetryPolicy
+from tallystick.runs.retry import GiveUp, RetryPolicy
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
@@ -167,7 +167,7 @@ class StepCall:
     def run_plain(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
         """Call a plain function and return its result as JSON."""
         bound = self.bound(filled)
-        with scope.entered(), self._watching_changes():
+        with scope.entered(), self._watching_changes(), Unfreezing():
             return self._result(self.step.function(*bound.args, **bound.kwargs))
 
     async def run_async(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
@@ -183,7 +183,7 @@ class StepCall:
         bound, timeout_s = self.bound(filled), self.step.retry.timeout_s
         try:
             async with asyncio.timeout(timeout_s) as limit:
-                with renewed_for(timeout_s), scope.entered(), self._watching_changes():
+                with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
                     result = self.step.function(*bound.args, **bound.kwargs)
                     return self._result(await result if inspect.isawaitable(result) else result)
         except TimeoutError:
@@ -218,6 +218,19 @@ class StepCall:
             if inspect.iscoroutine(result):
                 result.close()
             raise TypeError(f"{self.step.label}: its result cannot be stored: {error.message}") from None
+
+
+class Unfreezing:
+    """Prepares the error of a step for the context managers that it has to pass, so it can't be one of `contextlib`."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            from tallystick.runs.stored_errors import unfreeze
+
+            unfreeze(error.error if isinstance(error, GiveUp) else error)
 
 
 def _is_agent(value: object) -> bool:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from types import MemberDescriptorType
 from typing import Any, Final, NoReturn, cast
 
-from tallystick._model.json import JSON, decode, encode
+from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
 
 VALUE_BYTES: Final = 64 * 1024
@@ -28,14 +28,46 @@ PARTS: Final = 200
 _DEPTH: Final = 3
 """How deep the causes and attributes of errors within errors are followed."""
 
+_GROUP_DEPTH: Final = 8
+"""Groups that are nested deeper than this become one group."""
+
+_VALUE_DEPTH: Final = 64
+"""Maximum nesting of a JSON value in an error. With the levels around it, that stays below the limit of the nodes."""
+
+_ERROR_BYTES: Final = 32 * 1024 * 1024
+"""A larger error is stored without its cause, and without the values that exceed `_OUTLINE_BYTES`."""
+
+_OUTLINE_BYTES: Final = 200
+"""Maximum size of a value in an error that is too large as a whole."""
+
 _CREDENTIALS: Final = re.compile(r"auth|api_?key|cookie|credential|header|passw|secret|token$", re.IGNORECASE)
 """Errors of HTTP clients carry their request, and often the client. Fields with such names are not stored."""
 
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
 
-def stored_error(error: BaseException, depth: int = 0) -> dict[str, Any]:
-    """Return what `rebuilt_error` needs."""
+def stored_error(error: BaseException) -> dict[str, Any]:
+    """Return what `rebuilt_error` needs, in a form that the nodes accept."""
+    whole = _stored_error(error, 0)
+    if len(dumps(whole)) <= _ERROR_BYTES:
+        return whole
+    if "members" not in whole:
+        return _outline(whole)
+    return _outline(whole) | {"members": [_outline(_stored_error(each, _DEPTH)) for each in _chosen(_leaves(error))]}
+
+
+def _outline(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored error with only its classes, its message and its small values."""
+
+    def small(value: list[Any]) -> list[Any]:
+        return value if len(dumps(value)) <= _OUTLINE_BYTES else ["lost"]
+
+    attributes = {name: small(value) for name, value in stored["attributes"].items()}
+    args = [small(each) for each in stored["args"]]
+    return {"classes": stored["classes"], "message": stored["message"], "args": args, "attributes": attributes}
+
+
+def _stored_error(error: BaseException, depth: int) -> dict[str, Any]:
     classes = [_class_name(each) for each in type(error).__mro__ if issubclass(each, BaseException)]
     stored: dict[str, Any] = {
         # Workers of 0.3.0 rebuild only an `Exception`, also as a cause. Later ones stop at `BaseException`.
@@ -45,9 +77,10 @@ def stored_error(error: BaseException, depth: int = 0) -> dict[str, Any]:
         "attributes": {name: _stored_field(name, value, depth) for name, value in islice(_fields(error), PARTS)},
     }
     if isinstance(error, BaseExceptionGroup):
-        stored["members"] = [stored_error(each, depth + 1) for each in _chosen_members(error)]
+        members = error.exceptions if depth < _GROUP_DEPTH else _leaves(error)
+        stored["members"] = [_stored_error(each, depth + 1) for each in _chosen(members)]
     if error.__cause__ is not None and depth < _DEPTH:
-        stored["cause"] = stored_error(error.__cause__, depth + 1)
+        stored["cause"] = _stored_error(error.__cause__, depth + 1)
     if _class_name(type(error)) == _PYDANTIC:
         stored["validation"] = _stored_validation(error)
     return stored
@@ -87,16 +120,32 @@ def _error_of(
         error = _with_fields(_rebuilt_validation(kind, stored["validation"]), fields)
     else:
         error = _with_fields(_new(kind, stored, members), fields)
+        unfreeze(error)
     message = stored["message"]
     # Python formats the `object` of a `UnicodeError` without checking its type, which can crash the process.
     is_printable = not (isinstance(error, UnicodeError) and isinstance(fields.get("object"), _Remains))
     with suppress(Exception):
         if is_printable and (_clipped(str(error)) == message or not isinstance(message, str)):  # It was redacted.
             return error
-    own = {"__str__": lambda _: str(message), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
     with suppress(Exception):  # Some classes of extension modules take no subclasses.
-        return _with_fields(_new(type(kind.__name__, (_Unannounced, kind), own), stored, members), fields)
+        return _with_fields(_new(_twin(type(error), __str__=lambda _: str(message)), stored, members), fields)
     return error
+
+
+def unfreeze(error: BaseException) -> None:
+    """Let an error such as a frozen dataclass take a traceback, which `contextlib` assigns on the error's way out."""
+    try:
+        error.__traceback__ = error.__traceback__
+    except (AttributeError, TypeError):
+        with suppress(TypeError):
+            object.__setattr__(error, "__class__", _twin(type(error), __setattr__=BaseException.__setattr__))
+
+
+def _twin(kind: type, **methods: object) -> type:
+    """Return a subclass with the same names."""
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    bases = (kind,) if issubclass(kind, _Unannounced) else (_Unannounced, kind)
+    return type(kind.__name__, bases, {"__slots__": (), **names, **methods})
 
 
 class _Unannounced:
@@ -115,17 +164,24 @@ def _with_fields(error: BaseException, fields: dict[str, object]) -> BaseExcepti
     return error
 
 
-def _chosen_members(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
+def _chosen(members: Sequence[BaseException]) -> list[BaseException]:
     """Return at most `PARTS` members in their order. The first of each class is preferred, for `except*`."""
-    firsts = {_kinds(each): index for index, each in reversed(list(enumerate(group.exceptions)))}
-    indexes = dict.fromkeys([*sorted(firsts.values()), *range(len(group.exceptions))])
-    return [group.exceptions[index] for index in sorted(islice(indexes, PARTS))]
+    if len(members) <= PARTS:
+        return list(members)
+    firsts = {frozenset(map(type, _leaves(each))): index for index, each in reversed(list(enumerate(members)))}
+    indexes = dict.fromkeys([*sorted(firsts.values()), *range(len(members))])
+    return [members[index] for index in sorted(islice(indexes, PARTS))]
 
 
-def _kinds(error: BaseException) -> frozenset[type]:
-    """Return the class of an error, and those of the errors in it if it is a group."""
-    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    return frozenset([type(error)]).union(*map(_kinds, members))
+def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the errors in a group and in its inner groups, or else the error itself."""
+    leaves, left = [], [error]
+    while left:
+        if isinstance(each := left.pop(), BaseExceptionGroup):
+            left += reversed(each.exceptions)
+        else:
+            leaves.append(each)
+    return leaves
 
 
 class _Remains:
@@ -205,7 +261,7 @@ def _described(value: object, depth: int) -> list[Any]:
     if depth >= _DEPTH:
         return ["lost"]
     if isinstance(value, BaseException):
-        return ["error", stored_error(value, depth + 1)]
+        return ["error", _stored_error(value, depth + 1)]
     if type(value) is tuple and len(value) <= PARTS:
         return ["tuple", [_stored(each, depth + 1) for each in value]]
     public = ((name, each) for name, each in _fields(value) if not name.startswith("_"))
@@ -240,9 +296,18 @@ def _is_json(value: Any) -> bool:
         return False
     try:
         text = encode(value)
-        return len(text) <= VALUE_BYTES and bool(decode(text) == value)
+        if len(text) > VALUE_BYTES or decode(text) != value:
+            return False
     except (Invalid, ValueError):
         return False
+    return _is_plain(value, _VALUE_DEPTH)
+
+
+def _is_plain(value: object, levels: int) -> bool:
+    """Return False for JSON that the nodes may refuse: it is too deep, or names a payload, which may not exist."""
+    if isinstance(value, dict):
+        return PAYLOAD not in value and _is_plain(list(value.values()), levels)
+    return not isinstance(value, list) or (levels > 0 and all(_is_plain(each, levels - 1) for each in value))
 
 
 def _message(error: BaseException) -> str:

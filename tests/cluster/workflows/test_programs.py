@@ -377,3 +377,23 @@ def test_the_run_of_a_program_that_is_ended_continues_without_waiting_for_its_le
             program.kill()
     assert result == ["of the first process", "of the second process"]
     assert errors.count("Traceback") == (ending is signal.SIGINT)
+
+
+class RejectedError(Exception):
+    def __len__(self):
+        return 0  # It has no list of wrong fields, and so it is false.
+
+
+@tallystick.step(attempts=1)
+def reject():
+    raise RejectedError
+
+
+@tallystick.workflow
+def rejected(agent):
+    return ["paid", reject()]
+
+
+def test_an_error_that_is_false_is_raised_like_any_other(client):
+    with client.worker(rejected), pytest.raises(RejectedError):
+        client.agent("false").start(rejected).result(timeout_s=WITHIN_S)

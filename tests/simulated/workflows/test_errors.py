@@ -59,3 +59,49 @@ async def test_an_error_that_takes_no_attributes_is_described_and_raised(cluster
             await run.result()
     assert caught.value.code == 51
     assert (await run.info()).error == "DeclinedError: 51"
+
+
+def nested(levels, inner, wrap):
+    for _ in range(levels):
+        inner = wrap(inner)
+    return inner
+
+
+def with_body(body):
+    error = KeyError("refused")
+    error.status, error.body = 400, body
+    return error
+
+
+ERRORS = {
+    "frozen": (lambda: DeclinedError(51), DeclinedError),
+    "given up": (lambda: tallystick.GiveUp(DeclinedError(51)), DeclinedError),
+    "deep value": (lambda: with_body(nested(150, 1, lambda each: [each])), KeyError),
+    "missing payload": (lambda: with_body({"$payload": "0" * 64, "size_bytes": 1}), KeyError),
+    "deep group": (lambda: nested(200, KeyError(), lambda each: ExceptionGroup("outer", [each])), KeyError),
+}
+
+
+@tallystick.step(attempts=1)
+async def fail(how):
+    happened.append(how)
+    raise ERRORS[how][0]()
+
+
+@tallystick.workflow
+async def careful(agent, how):
+    try:
+        await fail(how)
+    except Exception as error:  # noqa: BLE001 - its class is checked
+        while isinstance(error, ExceptionGroup):
+            (error,) = error.exceptions
+        happened.append(isinstance(error, ERRORS[how][1]))
+    await agent.sleep(60)
+
+
+@pytest.mark.parametrize("how", ERRORS)
+@simulated()
+async def test_an_unusual_error_of_a_step_is_caught_in_each_execution(cluster, client, how):
+    async with client.worker(careful):
+        await (await client.agent("a").start(careful, how)).result()
+    assert happened == [how, True, True]

@@ -14,6 +14,7 @@ import pytest
 
 import tallystick
 from tallystick._model.json import decode, encode
+from tallystick.runs import stored_errors
 from tallystick.runs.stored_errors import PARTS, VALUE_BYTES, rebuilt_error, stored_error
 
 
@@ -153,3 +154,13 @@ def test_what_an_error_has_lost_is_still_refused_after_it_was_stored_again():
     assert rebuilt.response and rebuilt.response.status_code is http.HTTPStatus.NOT_FOUND
     with pytest.raises(tallystick.Invalid):
         getattr(rebuilt.response, "headers", None)
+
+
+def test_an_error_that_is_too_large_as_a_whole_keeps_its_classes_and_small_values(monkeypatch):
+    monkeypatch.setattr(stored_errors, "_ERROR_BYTES", 10_000)
+    member = OSError(5, "io")
+    member.body = "x" * 10_000
+    rebuilt = again(ExceptionGroup("all", [KeyError("a"), ExceptionGroup("inner", [member])]))
+    assert repr(rebuilt) == "ExceptionGroup('all', [KeyError('a'), OSError(5, 'io')])"
+    with pytest.raises(tallystick.Invalid):
+        len(rebuilt.exceptions[1].body)
