@@ -39,6 +39,10 @@ class MustAwait(Coroutine[Any, Any, T]):
         """End the coroutine."""
         self._coroutine.close()
 
+    @property  # type: ignore[misc]  # It is read-only here.
+    def __class__(self) -> type:
+        return types.CoroutineType  # Much code awaits a result only if `inspect.iscoroutine` says so.
+
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_coroutine"), name)  # asyncio and anyio look at its state.
 

@@ -79,9 +79,10 @@ async def test_libraries_take_it_for_a_coroutine_function():
         assert inspect.iscoroutinefunction(agent.ask) and "agent" not in inspect.signature(agent.ask).parameters
         async with anyio.create_task_group() as group:
             group.start_soon(agent.ask, "Pay?")
+        assert inspect.iscoroutine(asking := agent.ask("Send?")) and await asking
 
     await testing.run(program, answers=lambda question: happened.append(question.value) or True)
-    assert happened == ["Pay?"]
+    assert happened == ["Pay?", "Send?"]
 
     agent = mock.create_autospec(tallystick.Agent, instance=True)
     agent.ask.return_value = False
