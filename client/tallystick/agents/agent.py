@@ -68,7 +68,6 @@ from tallystick.schemas.compatible_versions import check_comparable
 from tallystick.schemas.migration_results import Brought
 from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnapshot, as_model, as_state
 from tallystick.schemas.version_cache import has_no_state
-from tallystick.secrets.escaping import may_have_references
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
 from tallystick.workflows.decorator import Workflow, stored_call
@@ -1032,8 +1031,7 @@ class Agent:
             self._arguments.check(name, args, stacklevel=2)
             if looks_like_reference(loaded):
                 loaded = await self._steps.whole(loaded, timeout_s=timeout_s)
-            result = decode(loaded)
-            return await self._steps.results.restored(result, timeout_s) if may_have_references(loaded) else result
+            return await self._steps.results.restored(loaded, timeout_s)
         if name in self._steps.retries:
             self._steps.retries.remove(name)
             on_failed = "retry"

@@ -90,7 +90,7 @@ async def read_run(
 ) -> Response:
     """Read a run. The answer is 200 also if the run has failed or has not ended, so look at its `status`."""
     store = await admit(request, Need("read", agent))
-    handle = store.client.agent(agent).get_run(run)
+    handle = store.run_to_read(agent, run)
     if wait_s:
         ending = asyncio.create_task(store.followed_runs.run(partial(store.until_ended, handle)))
         tasks = (ending, asyncio.create_task(until_disconnected(request.receive)))
@@ -137,7 +137,7 @@ async def read_output(
     store = await admit(request, need)
     if last_event_id == END:
         return Response(status_code=204, headers=HEADERS)
-    output = _Output(store.client.agent(agent).get_run(run), last_event_id or after)
+    output = _Output(store.run_to_read(agent, run), last_event_id or after)
     return EventStream(partial(output.follow, store.followed_runs), partial(admit, request, need))
 
 

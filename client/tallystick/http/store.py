@@ -13,6 +13,7 @@ from tallystick.http.turns import Turns
 from tallystick.http.watches import Watches
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
 
 
@@ -26,8 +27,13 @@ class Store:
     def __init__(self, client: Client, followed_runs: Turns | None = None) -> None:
         self.client = client
         self.followed_runs = followed_runs or Turns(limits.FOLLOWED_RUNS, limits.TURN_S)
-        calls, self._workflows, self._questions = client._calls, client._workflows, client._questions  # noqa: SLF001
+        calls, actor, self._questions = client._calls, client._workflows.actor, client._questions  # noqa: SLF001
+        self._workflows = WorkflowStore(calls, client.namespace, actor, has_secrets=False)
         self.watches = Watches(calls, client.namespace)
+
+    def run_to_read(self, agent: str, run_id: str) -> RunHandle[Any]:
+        """Return a run whose values keep their references, since the host's secrets must not reach its callers."""
+        return RunHandle(self._workflows, self.client.agent(agent).name, run_id)
 
     async def runs(
         self, agent: str, prefix: str, workflow: str, statuses: Iterable[RunStatus], below: int, limit: int

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
-from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._model.json import JSONLike, decode, encode
 from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.background import Background
 from tallystick._util.signatures import signature
@@ -77,8 +77,8 @@ class StepPolicy:
 
 async def run_step(
     steps: Steps, name: str, effect: Effect, args: tuple[object, ...], policy: StepPolicy
-) -> tuple[JSON, bool]:
-    """Run the step, unless it is completed. Return its result as it is stored, and whether the effect ran.
+) -> tuple[bytes, bool]:
+    """Run the step, unless it is completed. Return the stored JSON text of its result, and whether the effect ran.
 
     Raises:
         Conflict: `STEP_AMBIGUOUS` or `STEP_FAILED`, if the policy says so.
@@ -93,14 +93,14 @@ async def run_step(
     if not begun.is_granted:
         resolved = await _resolve_started(steps, begun, policy)
         if isinstance(resolved, Happened):
-            return decode(steps.results.text(resolved.result)), False
+            return steps.results.text(resolved.result), False
         begun = resolved
     if begun.step.status is StepStatus.COMPLETED:
         if policy.change is not None and begun.step.refused_change_json:
             await steps.changes.make_postponed(
                 begun.step, policy.change, cause=policy.cause, timeout_s=policy.timeout_s
             )
-        return begun.step.result, False
+        return begun.step.result_json, False
     return await _run_effect(steps, begun.step, call, policy), True
 
 
@@ -170,7 +170,7 @@ async def _probe(on_ambiguous: OnAmbiguous, step: Step) -> Happened | None:
     return await found if inspect.isawaitable(found) else found
 
 
-async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepPolicy) -> JSON:
+async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepPolicy) -> bytes:
     try:
         result = await _call_effect(call, step, policy)
     except Exception as error:  # A cancellation is not recorded, since nobody knows whether the effect happened.
@@ -186,7 +186,7 @@ async def _run_effect(steps: Steps, step: Step, call: _EffectCall, policy: StepP
     if refusal is not None:
         raise refusal
     steps.completions += not is_bookkeeping(step.name)  # a supervisor must not take a noted failure for progress
-    return decode(text)  # It has passed through JSON, so a resumed program gets an equal one.
+    return text  # The result passes through JSON, so a resumed program gets an equal one.
 
 
 def not_stored(name: str, refusal: Refused) -> StepError:

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from tallystick._model.json import JSON, decode
+from tallystick._model.json import JSON
 from tallystick._model.log import MAIN
 from tallystick._model.step_names import is_bookkeeping
 from tallystick.errors import Reason, Refused, TallystickError
@@ -145,7 +145,7 @@ class DeferredSteps:
             await self._fail(begin, error, not_stored(begin.name, error))
             raise
         self._steps.completions += not is_bookkeeping(begin.name)
-        return await results.restored(decode(text))  # It has passed through JSON, as a kept one has.
+        return await results.restored(text)  # It has passed through JSON, as a kept one has.
 
     async def _fail(self, begin: DeferredBegin, error: Exception, reason: StepError | Exception) -> None:
         stored = StepError.of(reason, self._steps.results.error)

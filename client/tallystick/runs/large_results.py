@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, dumps, encode
 from tallystick.errors import Invalid, Reason
 from tallystick.payloads.payloads import Payloads
-from tallystick.secrets.escaping import escaped, fully_escaped, may_have_references, unescaped
+from tallystick.secrets import escaping
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard
@@ -52,13 +52,18 @@ class LargeResults:
     def text(self, result: JSONLike) -> bytes:
         """Return a result as the JSON text that is stored, which has no secrets. Raises `Invalid` if it is not JSON."""
         text = encode(result)
-        if may_have_references(text):
-            text = dumps(escaped(result) if self._resolver is None else fully_escaped(decode(text)))
-        return text if self.guard is None else self.guard.redaction.json(text)
+        if escaping.may_have_references(text):
+            text = dumps(escaping.fully_escaped(decode(text)) if self._resolver else escaping.escaped(result))
+        if self.guard is not None:
+            text = self.guard.redaction.json(text)
+        return text if self._resolver else escaping.with_hidden_escapes(text)
 
-    async def restored(self, stored: JSON, timeout_s: float | None = None) -> JSON:
+    async def restored(self, text: bytes, timeout_s: float | None = None) -> JSON:
         """Return a stored result as the program gets it: with the secrets that `text` replaced by references."""
-        return unescaped(stored if self._resolver is None else await self._resolver.resolved(stored, timeout_s))
+        if not escaping.may_have_references(text):
+            return decode(text)
+        stored = decode(escaping.with_visible_escapes(text))
+        return escaping.unescaped(await self._resolver.resolved(stored, timeout_s) if self._resolver else stored)
 
     def error(self, text: str) -> str:
         """Return the text of an error without secrets."""

@@ -214,7 +214,7 @@ class AgentLog:
                 raise
             return None
         if step.status is StepStatus.COMPLETED:
-            result = await self._agent.steps.results.restored(step.result)
+            result = await self._agent.steps.results.restored(step.result_json)
             is_refused = bool(step.refused_change_json)
             return StoredStep(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):

@@ -29,6 +29,7 @@ from tallystick.errors import Compacted, Invalid, NotFound, Reason
 from tallystick.history.diff_operations import MUTATION_BYTES
 from tallystick.runs.identity import function_in
 from tallystick.runs.large_results import INLINE_BYTES, RESULT_BYTES, find_payloads
+from tallystick.secrets.escaping import with_visible_escapes
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
@@ -91,7 +92,7 @@ class CallArguments:
 
         Return None for large arguments, which `record` stores.
         """
-        data = self._results.text(dict(arguments))
+        data = self._text_of(arguments)
         if len(data) > WHOLE_BYTES:
             return None
         return encode({"step": name, "arguments": decode(data)}), f"{_CAUSE}{last_seq + 1}"
@@ -102,7 +103,7 @@ class CallArguments:
         Raises:
             Invalid: `TOO_LARGE`, they are larger than a result may be.
         """
-        data = self._results.text(dict(arguments))
+        data = self._text_of(arguments)
         if len(data) > RESULT_BYTES:
             raise Invalid(
                 f"the arguments of step {name!r} have {len(data)} bytes; the limit is {RESULT_BYTES}. "
@@ -119,7 +120,7 @@ class CallArguments:
             if len(data) <= MUTATION_BYTES:  # as earlier versions do, whose programs may have no right to put payloads
                 seq = await self._append(name, {"arguments": decode(data)})
             else:
-                seq = await self._append(name, {"stored": decode(await self._results.store(dict(arguments), None))})
+                seq = await self._append(name, {"stored": decode(await self._results.store_text(data, None))})
             recorded = _Recorded(seq, text, seq, len(text))
         self._keep(function, recorded)
         return f"{_CAUSE}{recorded.seq}"
@@ -146,7 +147,10 @@ class CallArguments:
         arguments, guard = cast("dict[str, JSON]", decode(recorded.text.encode())), self._results.guard
         # Of an argument that lost a secret for good, the new value is the better one.
         whole = {key: each for key, each in arguments.items() if not (guard and guard.has_lost(each))}
-        return cast("dict[str, JSON]", await self._results.restored(whole))
+        return cast("dict[str, JSON]", await self._results.restored(encode(whole)))
+
+    def _text_of(self, arguments: Mapping[str, JSON]) -> bytes:
+        return with_visible_escapes(self._results.text(dict(arguments)))  # An event is decoded and encoded again.
 
     async def _record_difference(self, name: str, text: str, last: _Recorded) -> _Recorded | None:
         """Record arguments as a difference. Return None if a complete copy is due."""

@@ -636,7 +636,7 @@ class StepChanges:
 
         Raises: as `complete`; the change can then be tried again.
         """
-        result = await self._results.restored(step.result, timeout_s)
+        result = await self._results.restored(step.result_json, timeout_s)
         operations = await change.operations(result)
         try:
             await self.complete(

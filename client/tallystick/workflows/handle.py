@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from typing import Any, Generic, TypeVar, cast
 
-from tallystick._model.json import JSON, check_text, decode
+from tallystick._model.json import JSON, check_text
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Invalid, TallystickError
 from tallystick.runs.json_conversion import Types, sent_json
@@ -187,7 +187,7 @@ class RunHandle(Generic[ResultT]):
                 for event in response.output:
                     request.after_seq, step = event.seq, event.step if event.attempt else ""
                     if event.kind == workflow_pb2.OUTPUT_KIND_VALUE:
-                        value = await self._store.values.restored(decode(event.value))
+                        value = await self._store.values.restored(event.value)
                         yield OutputEvent(event.seq, "value", value, step, event.attempt)
                     elif event.kind == workflow_pb2.OUTPUT_KIND_RESET:
                         yield OutputEvent(event.seq, "reset", None, step, event.attempt)

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
-from tallystick._model.json import JSON, JSONLike, check_text, decode
+from tallystick._model.json import JSON, JSONLike, check_text
 from tallystick._model.log import Consistency
 from tallystick._rpc.calls import AnswerT, AttemptError, Calls, RequestT
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
@@ -43,14 +43,18 @@ _PAGE: Final = 200
 
 
 class WorkflowStore:
-    """The runs, inboxes and schedules of one namespace."""
+    """The runs, inboxes and schedules of one namespace.
 
-    def __init__(self, calls: Calls, namespace: str, actor: str) -> None:
+    Args:
+        has_secrets: False for a store that only reads values, and leaves the references to secrets in them.
+    """
+
+    def __init__(self, calls: Calls, namespace: str, actor: str, *, has_secrets: bool = True) -> None:
         self.calls: Final = calls
         self.namespace: Final = namespace
         self.actor: Final = actor
         payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
-        self.values: Final = LargeResults(payloads, calls.guard)
+        self.values: Final = LargeResults(payloads, calls.guard if has_secrets else None)
 
     def ref(self, agent: str) -> common_pb2.AgentRef:
         return common_pb2.AgentRef(namespace=self.namespace, agent=agent)
@@ -62,7 +66,7 @@ class WorkflowStore:
 
     async def load(self, text: bytes) -> JSON:
         """Return a stored value as the program gets it."""
-        return await self.values.restored(decode(await self.values.load(text, None)))
+        return await self.values.restored(await self.values.load(text, None))
 
     async def write(
         self, method: Callable[[Stub], UnaryUnaryMultiCallable[RequestT, AnswerT]], request: RequestT, key: str = ""

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON, decode
+from tallystick._model.json import JSON
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
 from tallystick.leases.lease import ClaimedLease
@@ -216,7 +216,7 @@ class Waits:
             if wait.until_unix_ms == _OVER or not await self.waiting(replace(wait, wants_message=True), has_message):
                 return await self._outcomes.keep(call, None)
         self._outcomes.was_kept(call)
-        return await store.values.restored(decode(text))
+        return await store.values.restored(text)
 
 
 def current_caller() -> Caller:

@@ -10,7 +10,7 @@ import tallystick
 from tallystick.http import Need, limits, models
 from tallystick.secrets import Env
 from tallystick_node.core import limits as node_limits
-from tests.support.http_api import refusal
+from tests.support.http_api import http_client, refusal, served
 
 JSON = {"Content-Type": "application/json"}
 ROUTES = ["log", "checkpoints", "runs", "messages", "questions/q/answer"]
@@ -107,3 +107,21 @@ async def test_a_reference_to_a_secret_in_a_body_stays_text(http, client, folder
     ):
         assert await back.agent("a").get_run("r").result(timeout_s=60) == [text, text]
     assert (await http.get("agents/a/runs/r")).json()["result"] == [text, text]
+
+
+@tallystick.workflow
+async def careless(agent):
+    key = (await agent.client.secrets.resolve({"$secret": "env:CRM_KEY"})).reveal()
+    tallystick.emit(f"using {key}")
+    raise ValueError(f"wrong key {key}")
+
+
+async def test_a_host_with_secrets_gives_its_callers_only_the_references(folder, monkeypatch):
+    monkeypatch.setenv("CRM_KEY", "an-example-of-a-key")
+    async with tallystick.connect(folder, secrets=[Env("CRM_*")]) as host, host.worker(careless):
+        await host.agent("a").start(careless, id="r")
+        api = tallystick.http.create_app(host, allow=lambda request, need: True)
+        async with served(api) as url, http_client(f"{url}/v1/") as http:
+            output, run = await http.get("agents/a/runs/r/output"), await http.get("agents/a/runs/r")
+    assert "using {{secret:env:CRM_KEY}}" in output.text
+    assert run.json()["error"] == "ValueError: wrong key {{secret:env:CRM_KEY}}"

@@ -1,10 +1,21 @@
 """Text that looks like a reference to a secret stays text on its way through a run. Real references still arrive."""
 
+import asyncio
+import json
+
 import pytest
 
 import tallystick
 from tallystick.secrets import Env
-from tests.simulated.workflows.harness import happened, has_status, note, output_of, simulated
+from tests.simulated.workflows.harness import (
+    happened,
+    has_happened,
+    has_status,
+    killed_afterwards,
+    note,
+    output_of,
+    simulated,
+)
 
 KEY = "an-example-of-a-key"
 REFERENCE = {"$secret": "env:CRM_KEY"}
@@ -107,6 +118,34 @@ async def test_a_secret_that_is_passed_on_purpose_arrives(cluster, client):
 
 
 @simulated()
-async def test_text_that_is_no_reference_is_stored_as_older_workers_read_it(cluster, client):
-    run = await client.agent("a").start(fail, "${{secrets.TOKEN}}")
-    assert b"${{secrets.TOKEN}}" in (await client._workflows.get("a", run.id)).run.arguments
+async def test_older_clients_without_sources_decode_the_text_as_it_was_written(cluster, client):
+    text = {**TEXT, "bytes": None}
+    run = await client.agent("a").start(fail, text)
+    stored = (await client._workflows.get("a", run.id)).run.arguments
+    assert json.loads(stored)["args"] == [text]
+    assert b"${{secrets.TOKEN}}" in stored  # The nodes compare this text if the id is started again.
+
+    await client.agent("b").step("echo", lambda: text)
+    assert (await client.agent("b").steps.get("echo")).result == text
+
+
+@tallystick.step(name="mail", once_per="number")
+async def mail(number, text, *, effect_key):
+    happened.append(text)
+    if len(happened) == 1:
+        await asyncio.Event().wait()
+
+
+@tallystick.workflow
+async def mailing(agent, text):
+    await mail(1, text)
+
+
+@simulated()
+async def test_the_arguments_of_an_interrupted_step_stay_text(cluster, client):
+    run = await client.agent("a").start(mailing, TEXT["texts"])
+    async with killed_afterwards(cluster, mailing):
+        await has_happened(TEXT["texts"])
+    async with cluster.connect(**CLIENTS["with sources"]) as back, back.worker(mailing):
+        await run.result()
+    assert happened == [TEXT["texts"]] * 2

@@ -143,7 +143,20 @@ def guard():
         made.fetcher.close()
 
 
-PARTS = [VALUE, json.dumps(VALUE), MARK, "{{secret!:env:KEY}}", "{{secret", "$secret", "!", "env:KEY", "{", "\ufdd0"]
+PARTS = [
+    VALUE,
+    json.dumps(VALUE),
+    MARK,
+    "{{secret!:env:KEY}}",
+    "{{secret",
+    "$secret",
+    "!",
+    "\\u0073ecret",
+    '"',
+    "env:KEY",
+    "{",
+    "\ufdd0",
+]
 TEXTS = st.lists(st.sampled_from(PARTS), max_size=3).map("".join)
 VALUES = st.recursive(
     TEXTS | TEXTS.map(str.encode) | TEXTS.map(lambda text: b"\xff" + text.encode()) | st.none(),
@@ -157,11 +170,11 @@ VALUES = st.recursive(
 @given(result=VALUES)
 async def test_a_result_comes_back_as_it_was_with_its_own_references_unresolved(guard, result):
     with_sources, without = LargeResults(None, guard), LargeResults(None)
-    stored = decode(with_sources.text(result))
+    stored = with_sources.text(result)
     assert "0123456789" not in repr(stored)
     assert await with_sources.restored(stored) == result
     for reader in (with_sources, without):
-        assert await reader.restored(decode(without.text(result))) == result
+        assert await reader.restored(without.text(result)) == result
 
 
 def test_operations_that_are_not_valid_are_refused_as_without_redaction(guard):
