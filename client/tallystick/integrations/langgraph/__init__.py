@@ -1,8 +1,8 @@
 """LangGraph's checkpoints and its store in Tallystick: `builder.compile(checkpointer=TallystickSaver("./agents"))`.
 
 `saver.py` has the checkpointer, and `store.py` the store, with its parts in `store_*.py`. `copying.py` copies data from
-other savers and stores, and `effects.py` has `once`, whose steps `effect_calls.py` chooses. The other modules are
-the parts of the checkpointer.
+other savers and stores, and `effects.py` has `once`, whose steps `effect_calls.py` chooses and whose repeats
+`nested_effects.py` notices. The other modules are the parts of the checkpointer.
 """
 
 from tallystick.integrations._versions import requires

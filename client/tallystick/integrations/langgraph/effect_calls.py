@@ -4,7 +4,8 @@ A name has a slot for each tool call that uses it, and one for calls outside of 
 slot has the step that 0.2.0 and 0.3.0 used for the name, so all versions find its result and its `effect_key`.
 
 Arguments never choose a new slot, because they may differ when the node runs again. They only reveal that two calls in
-one execution of a node are different, and the second is then refused.
+one execution of a node are different, and the second is then refused, as it is if the two overlap. A later call that
+looks equal may still be another effect, so it gets the recorded result with a warning.
 
 The state of the effects' agent has a list for each name, to which entries are only appended:
 
@@ -16,7 +17,9 @@ The state of the effects' agent has a list for each name, to which entries are o
 
 from __future__ import annotations
 
+import itertools
 import logging
+import math
 import threading
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
@@ -40,12 +43,15 @@ _DEPTH: Final = 8
 
 _Entry: TypeAlias = dict[str, Any]
 
+_clock: Final = itertools.count()
+"""Orders the beginnings and ends of calls."""
+
 logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
 class EffectCall:
-    """One call of `once`.
+    """One call of `once`, which ends with its `with` block.
 
     Attributes:
         tool_call: the id of the tool call in which it is made, or "".
@@ -59,13 +65,23 @@ class EffectCall:
     tool_call: str
     caller: object
     arguments: str = field(init=False)
+    began: int = field(default_factory=lambda: next(_clock))
+    ended: float = math.inf
     has_raised: bool = False
 
     def __post_init__(self) -> None:
         self.arguments = digest_of([_comparable(each, _DEPTH) for each in self.args])
 
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.has_raised, self.ended = kind is not None, next(_clock)
+
     def repeats(self, earlier: EffectCall) -> bool:
         """Return whether this is the same effect as an earlier call with its name, in one execution of the node."""
+        if self.began < earlier.ended:  # A retry begins only after the call that it repeats.
+            return False
         is_same_caller = self.caller == earlier.caller
         is_equal = self.arguments == earlier.arguments and _equal(
             (self.effect, self.args), (earlier.effect, earlier.args)
@@ -145,12 +161,13 @@ class Slots:
                 await self.agent.append(ops.append(self._path, {"slot": slot, "refused": other.arguments}))
             raise _refused(call, is_in_doubt=earlier.arguments != arguments or entries[0]["tool_call"] is None)
         self.taken[slot] = call
-        if is_changed:
+        if is_changed or (earlier is not call and not earlier.has_raised):
             logger.warning(
-                "step %r of agent %s was first called with other arguments, and `once` takes this call for the same "
-                "effect. If it is another effect, give it a name of its own",
+                "step %r of agent %s was %s, and `once` takes this call for the same effect. If it is another effect, "
+                "give it a name of its own",
                 self.step,
                 self.agent.name,
+                "first called with other arguments" if is_changed else "already called in this execution of its node",
             )
         return f"{self.step}/{slot + 1}" if slot else self.step
 

@@ -30,6 +30,7 @@ from tallystick.integrations.langgraph.configs import config_of
 from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
+from tallystick.integrations.langgraph.nested_effects import warn_if_repeated
 from tallystick.integrations.langgraph.saver import TallystickSaver
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 
@@ -47,9 +48,12 @@ def once(
 ) -> JSON:
     """Run a side effect of a node once. When the node runs again, return the recorded result.
 
-    A name stands for one effect in each node, or in each tool call of a `ToolNode`, and using it for a second effect
-    raises `Invalid`. The arguments may differ when the node runs again. The node's next turn, and a fork of the thread,
-    run the effect again.
+    A name stands for one effect in each node, or in each tool call of a `ToolNode`. A second call with it raises
+    `Invalid`, unless it repeats a call that has ended: it then gets that call's result, with a warning. The arguments
+    may differ when the node runs again.
+
+    The node's next turn, and a fork of the thread, run the effect again. So does a retry of a node or tool around the
+    effect's subgraph or `@task`, with a warning, because LangGraph starts them anew.
 
     Example:
         def pay(state):
@@ -72,11 +76,12 @@ def once(
         return client, asyncio.get_running_loop()
 
     client, loop = task.saver._connection.run(located)  # noqa: SLF001 - one integration
-    return run_with_callbacks(
-        loop,
-        lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
-        lambda here: task.step(client, here(effect), here(on_ambiguous), on_failed),
-    )
+    with task.call:
+        return run_with_callbacks(
+            loop,
+            lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
+            lambda here: task.step(client, here(effect), here(on_ambiguous), on_failed),
+        )
 
 
 async def aonce(
@@ -88,7 +93,8 @@ async def aonce(
     async def work(client: Client) -> JSON:
         return await task.step(client, _on(loop, effect), _on(loop, on_ambiguous), on_failed)
 
-    return await task.saver._connection.call(work)  # noqa: SLF001 - one integration
+    with task.call:
+        return await task.saver._connection.call(work)  # noqa: SLF001 - one integration
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +110,7 @@ class _Task:
     saver: TallystickSaver
     thread: int | None
     id: str
+    ns: str
     checkpoints: list[tuple[Place, str]]
     errors: list[TallystickError]
     call: EffectCall
@@ -118,11 +125,8 @@ class _Task:
         # The branch "" keeps this lock apart from that of the step, which is held while the effect runs.
         async with client._calls.running_steps.hold((client.namespace, agent.name, "", first)):  # noqa: SLF001
             step = await Slots(agent, first, self.taken, is_stored).step_of(self.call)
-        try:
-            return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
-        except BaseException:
-            self.call.has_raised = True
-            raise
+        await warn_if_repeated(client, self.checkpoints, self.ns, self.call.name)
+        return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
 
     async def _wait(self, client: Client, place: Place, checkpoint_id: str) -> None:
         loop = asyncio.get_running_loop()
@@ -170,7 +174,7 @@ def _task(thread: int | None, name: str, effect: Effect, args: tuple[object, ...
     task_id, info = configurable["__pregel_task_id"], get_runtime().execution_info
     began, attempt = (None, 1) if info is None else (info.node_first_attempt_time, info.node_attempt)
     taken = running.taken(str(configurable["thread_id"]), task_id, began, attempt, name)
-    return _Task(saver, thread, task_id, checkpoints, runs.errors_of_run(), _call(name, effect, args), taken)
+    return _Task(saver, thread, task_id, own, checkpoints, runs.errors_of_run(), _call(name, effect, args), taken)
 
 
 def _call(name: str, effect: Effect, args: tuple[object, ...]) -> EffectCall:

@@ -1,0 +1,56 @@
+"""Warn when an effect in a subgraph or a `@task` may be made again by a retry of the node around it.
+
+LangGraph numbers the subgraph runs and tasks that a node starts, and keeps counting when it retries the node. A retry
+therefore looks like a further call, with a namespace and checkpoints of its own, and either may be what the program
+means. So `once` makes the effect, and warns if another run or task of that node has used the name.
+
+The first user of a name is stored in the effects' agent of the node, as `/nested/DIGEST`, because the two may be
+executed by different processes.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from tallystick import ops
+from tallystick._client import Client
+from tallystick._model.log import Consistency
+from tallystick.errors import NotFound
+from tallystick.integrations.langgraph.names import Place, digest, effects_agent
+
+logger = logging.getLogger(__name__)
+
+
+async def warn_if_repeated(client: Client, checkpoints: list[tuple[Place, str]], own_ns: str, name: str) -> None:
+    """Record a name with each node around a task, and warn if another of that node's runs or tasks came first.
+
+    Args:
+        checkpoints: those of the task's graph and of the graphs around it, outermost first.
+        own_ns: the task's namespace, which has a part for each node, task and further subgraph run on the way to it.
+    """
+    inner = [*(place.ns for place, _ in checkpoints[1:]), own_ns]
+    for (place, checkpoint_id), ns in zip(checkpoints, inner, strict=True):
+        node, _, below = own_ns.removeprefix(place.ns).lstrip("|").partition("|")
+        if not below:  # The node itself calls `once`.
+            continue
+        # With `checkpointer=True` a namespace has no task ids, so that of a deeper subgraph is the same in each run.
+        user = digest(own_ns if "|" in ns and ":" not in ns else ns)[:32]
+        agent, key = effects_agent(place.agent, checkpoint_id), digest(f"{node}|{name}")[:32]
+        if await _first_user(client, agent, f"/nested/{key}", user) != user:
+            logger.warning(
+                "node %r of thread %r uses the name %r in more than one subgraph run or task, and `once` takes each "
+                "for an effect of its own. If the node or its tool was retried, the effect is made twice: retry the "
+                "innermost node or task instead. If these are different effects, give each a name of its own",
+                node.partition(":")[0],
+                place.thread_id,
+                name,
+            )
+
+
+async def _first_user(client: Client, agent: str, path: str, user: str) -> object:
+    async with client._calls.running_steps.hold((client.namespace, agent, "", path)):  # noqa: SLF001 - as for a slot
+        try:
+            return (await client.agent(agent).read(path=path, consistency=Consistency.LINEARIZABLE)).state
+        except NotFound:
+            await client.agent(agent).append(ops.set(path, user))  # Nodes of older releases lack `ops.add`.
+            return user
