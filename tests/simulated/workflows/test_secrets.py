@@ -129,7 +129,7 @@ async def test_older_clients_without_sources_decode_the_text_as_it_was_written(c
     assert (await client.agent("b").steps.get("echo")).result == text
 
 
-@tallystick.step(name="mail", once_per="number")
+@tallystick.step(name="mail-with-secret", once_per="number")
 async def mail(number, text, *, effect_key):
     happened.append(text)
     if len(happened) == 1:
