@@ -58,6 +58,7 @@ def test_a_test_with_processes_gets_a_second_run_and_is_named(tmp_path):
     assert output.index("assert has_been_tried") < output.index("get a second run")
 
 
+@pytest.mark.long(keep=2)
 @pytest.mark.parametrize(
     ("files", "options"),
     [

@@ -21,6 +21,7 @@ DEMO: Final = Path(__file__).resolve().parents[3] / "examples" / "plan" / "demo.
 RUN_S: Final = 150.0
 
 
+@pytest.mark.long
 async def test_plan_survives_a_partition() -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, DEMO, "--json", stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE

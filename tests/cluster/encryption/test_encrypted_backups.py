@@ -68,6 +68,7 @@ async def write_and_archive(cluster, archive, secret, *payloads):
             await context.flush()
 
 
+@pytest.mark.long
 async def test_nothing_that_leaves_an_encrypted_node_is_plain(tmp_path, keys, s3):
     before, secret, out, cold = new_secret(), new_secret(), tmp_path / "out", tmp_path / "cold"
     for folder in (out, cold):

@@ -6,6 +6,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tallystick import Client, Consistency, ops
 from tallystick.testing.wait import eventually
 from tests.cluster.harness.cluster import Cluster
@@ -50,6 +52,7 @@ async def lose_disk_of_c(cluster: Cluster, client: Client, *, is_known: bool) ->
     await cluster.start("b", "c")
 
 
+@pytest.mark.long
 async def test_a_member_without_its_disk_cannot_elect_and_is_replaced(tmp_path: Path) -> None:
     async with Cluster(tmp_path, contexts=False) as cluster, cluster.connect(timeout_s=CHANGE_S) as client:
         await write(client, 5)

@@ -444,6 +444,7 @@ class Workers:
                 assert max(self.acknowledged(name), default=0) <= len(done)
 
 
+@pytest.mark.long
 def test_programs_that_open_a_new_folder_at_once_lose_nothing_while_they_and_the_node_are_killed(
     store: Store, tmp_path: Path
 ) -> None:

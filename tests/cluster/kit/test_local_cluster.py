@@ -261,6 +261,7 @@ def test_the_fixture(tmp_path: Path) -> None:
     assert folder is not None and not Path(folder[1]).exists()
 
 
+@pytest.mark.long
 def test_the_fixture_for_asyncio_and_what_is_kept(tmp_path: Path) -> None:
     test = """
         import pytest

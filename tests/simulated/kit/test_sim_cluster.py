@@ -155,7 +155,7 @@ def trace_of(seed: int) -> str:
     return outcome.trace_hash
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_replays_byte_for_byte_in_another_process() -> None:
     answers = set()
     for hash_seed in ("1", "4242"):

@@ -97,7 +97,7 @@ async def test_calls_and_streams_are_counted_until_they_end() -> None:
         assert await wait(b"w", timeout=DEADLINE_S) == b"w"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_all_that_come_at_once_are_served_or_told_when_to_come_again() -> None:
     async with serving() as (served, channel):
         wait: Any = channel.unary_unary("/t/Wait")

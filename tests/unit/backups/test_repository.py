@@ -68,6 +68,7 @@ def test_names_have_the_cluster_and_the_time_of_the_backup() -> None:
     assert [BackupName.parse(other) for other in others] == [None] * 4
 
 
+@pytest.mark.slow
 def test_only_backups_of_the_cluster_that_are_older_are_removed(repository: BackupRepository, tmp_path: Path) -> None:
     others = [name(1, "prod-2"), name(1, "staging-prod")]
     add(repository, tmp_path, *others, name(1), name(2), name(3), name(9))
@@ -80,6 +81,7 @@ def test_only_backups_of_the_cluster_that_are_older_are_removed(repository: Back
     assert repository.names() == [*others, newest]
 
 
+@pytest.mark.slow
 def test_the_newest_backup_of_one_cluster_is_found(repository: BackupRepository, tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="no backups"):
         repository.newest()

@@ -62,14 +62,8 @@ RUNS = [
 ]
 """Of a state of agents each byte with all bits changed, in parts; some bytes in other ways, and some of a state of
 contexts, of leases and of steps. The state, the change, the step, the first byte."""
-SHORT = {
-    ("agents", "all bits", 0),
-    ("agents", "to zero", 6),
-    ("contexts", "all bits", 0),
-    ("leases", "all bits", 0),
-    ("steps", "all bits", 0),
-}
-"""Of these, the ones that may run before each change lands: the state, the change, the first byte."""
+SHORT = {("agents", "to zero", 6)}
+"""Of these, the ones that aren't long: the state, the change, the first byte."""
 PAGE_BYTES = 512
 STATES = Subject(SubjectKind.STATE, "")
 MEMBERS = b"the members"
@@ -496,7 +490,6 @@ def test_reads_of_the_sound_state(sound: dict[str, Sound], tmp_path: Path, state
     assert found.count(MISSING) == missing  # of agents: one key, and the deletions of those that are there; a child
 
 
-@pytest.mark.long(keep=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "change", "step", "first"),
