@@ -53,7 +53,7 @@ def once(
     may differ when the node runs again.
 
     The node's next turn, and a fork of the thread, run the effect again. So does a retry of a node or tool around the
-    effect's subgraph or `@task`, with a warning, because LangGraph starts them anew.
+    effect's subgraph or `@task`, with a warning, because LangGraph starts them again.
 
     Example:
         def pay(state):
