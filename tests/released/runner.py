@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import os
 import runpy
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,8 +20,6 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 COMMITS = {"0.1.0": "d1c630b", "0.2.0": "e3ad6791", "0.3.0": "941b81f5"}
 NEWEST = "0.3.0"
-UPGRADES = {"0.3.0": ("v0_3/rolling", "v0_3/workers"), "0.2.0": ("rolling",), "0.1.0": ("rolling", "rolling-access", "mixed")}
-"""The checks that run a release beside this version."""
 
 WITH_FRAMEWORKS = ("v0_2/program surface", "v0_3/program surface http", "v0_2/opens frameworks", "v0_3/opens langgraph")
 """These checks spend most of their time importing the frameworks, so they share a process."""
@@ -77,7 +76,7 @@ class Checks:
     async def install_release(self, version: str) -> Path | None:
         source = self.folder / f"source-{version}"
         source.mkdir()
-        archive = ("git", "-C", ROOT, "archive", f"--output={source}.tar", COMMITS[version])
+        archive = ("git", "-C", ROOT, "archive", f"--output={source}.tar", COMMITS[version], ":!tests", ":!docs")
         return await self.install(version, f"{source}[node]", first=(archive, ("tar", "-xf", f"{source}.tar", "-C", source)))
 
     async def install_frameworks(self) -> Path | None:
@@ -90,6 +89,10 @@ class Checks:
         tools = [each for each in dev if each.replace(">", "=").split("=")[0] in TOOLS]
         until = runpy.run_path(str(integrations / "__main__.py"))["RELEASED_UNTIL"]
         return await self.install("frameworks", "-e", f"{ROOT}[{extras}]", *pins, *tools, *FOR_EXAMPLES, "--exclude-newer", until)
+
+    async def uninstall(self, python: Path) -> None:
+        """Remove an environment while other checks still run, because some disks take half a minute for it."""
+        await asyncio.to_thread(shutil.rmtree, python.parents[1], ignore_errors=True)
 
     async def check(self, python: Path | str, script: str, *words: object, of: str = "") -> None:
         name = " ".join([script, *([f"from {of}"] if of else map(str, words))])
@@ -106,6 +109,7 @@ async def all_checks(checks: Checks, *, is_quick: bool) -> None:
             await checks.check(python, "together.py", *WITH_FRAMEWORKS)
             for script in () if is_quick else ("v0_3/program", "v0_2/program"):
                 await checks.check(python, script, "outputs", "examples")
+            await checks.uninstall(python)
 
     async def first_release() -> None:
         await checks.check(new, "opens", *(["--quick"] if is_quick else []))
@@ -116,10 +120,14 @@ async def all_checks(checks: Checks, *, is_quick: bool) -> None:
         await checks.check(new, "v0_3/opens", "runs")
 
     async def upgrades() -> None:
-        for version in [NEWEST] if is_quick else UPGRADES:
-            if old := await checks.install_release(version):
-                for script in UPGRADES[version]:
-                    await checks.check(new, script, old, new, of=version)
+        if old := await checks.install_release(NEWEST):
+            await asyncio.gather(*(checks.check(new, script, old, new, of=NEWEST) for script in ("v0_3/rolling", "v0_3/workers")))
+            await checks.uninstall(old)
+        if not is_quick and (old := await checks.install_release("0.2.0")):
+            await checks.check(new, "rolling", old, new, of="0.2.0")
+        if not is_quick and (old := await checks.install_release("0.1.0")):
+            for script in ("rolling", "rolling-access", "mixed"):
+                await checks.check(new, script, old, new, of="0.1.0")
 
     for number in (signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
