@@ -104,19 +104,20 @@ class Output:
         _, begin = self._events[0]
         if begin is None or begin.is_stored:
             return True
-        self._beginning = self._beginning or asyncio.create_task(self._store_begin(begin))
+        if self._beginning is None or self._beginning.done():
+            self._beginning = asyncio.create_task(self._store_begin(begin))
+            self._beginning.add_done_callback(lambda _: self._writer.hurry(self))  # After a stray cancel it retries.
         return False
 
     async def _store_begin(self, begin: DeferredBegin) -> None:
         try:
             await begin.store()
-        except TallystickError:
+        except Exception as error:
             self._is_lost = True
             self._stored.set()
             self._on_lost()
-        else:
-            self._beginning = None
-            self._writer.hurry(self)
+            if not isinstance(error, TallystickError):
+                raise
 
     def _count(self, event: workflow_pb2.OutputEvent) -> None:
         """Count an event, or refuse it.
@@ -145,6 +146,7 @@ class OutputWriter:
         self.store: Final = store
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Output, None] = {}
+        self._unanswered: list[tuple[Output, workflow_pb2.OutputBatch]] = []
         self._has_output = asyncio.Event()
         self._is_urgent = asyncio.Event()
 
@@ -159,10 +161,12 @@ class OutputWriter:
         self._is_urgent.set()
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write until cancelled. The next call repeats an interrupted request, whose batches the node stores once."""
+        await self._write()
         while True:
             await self._has_output.wait()
             self._is_urgent.clear()
+            self._take_batches()
             await self._write()
             pause = self._loop.call_later(_PAUSE_S, self._is_urgent.set)
             await self._is_urgent.wait()
@@ -172,21 +176,24 @@ class OutputWriter:
         self._waiting[output] = None
         self._has_output.set()
 
-    async def _write(self) -> None:
-        request, outputs, left_bytes = workflow_pb2.AddOutputRequest(), list[Output](), _REQUEST_BYTES
-        while self._waiting and left_bytes > 0 and len(outputs) < BATCHES:
+    def _take_batches(self) -> None:
+        left_bytes = _REQUEST_BYTES
+        while self._waiting and left_bytes > 0 and len(self._unanswered) < BATCHES:
             output = next(iter(self._waiting))
             del self._waiting[output]  # First, so that an event that another thread adds now is noticed.
             if (batch := output.take(left_bytes)) is not None:
-                request.batches.append(batch)
-                outputs.append(output)
+                self._unanswered.append((output, batch))
                 left_bytes -= batch.ByteSize()
         if not self._waiting:
             self._has_output.clear()
-        if outputs:
+
+    async def _write(self) -> None:
+        if self._unanswered:
+            request = workflow_pb2.AddOutputRequest(batches=[batch for _, batch in self._unanswered])
             try:
                 refused = set((await self.store.write(lambda stub: stub.AddOutput, request)).refused)
             except TallystickError:
-                refused = set(range(len(outputs)))
-            for index, output in enumerate(outputs):
+                refused = set(range(len(request.batches)))
+            answered, self._unanswered = self._unanswered, []
+            for index, (output, _) in enumerate(answered):
                 output.sent(is_stored=index not in refused)

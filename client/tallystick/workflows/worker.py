@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -14,6 +15,7 @@ from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
 from tallystick._rpc.older_nodes import needs_upgrade
 from tallystick._rpc.retry import wait_s
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.lease import holder_name
@@ -83,6 +85,7 @@ class Worker:
         self._last_run = ""
         self._news = asyncio.Event()
         self._is_stopping = False
+        self._error: TallystickError | None = None
         self._serving: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -98,7 +101,7 @@ class Worker:
                 raise
         with outside_runs():
             self._serving = asyncio.create_task(self._serve())
-        self._serving.add_done_callback(lambda task: task.cancelled() or task.exception())  # It has logged its error.
+        self._serving.add_done_callback(partial(self._on_served, asyncio.current_task()))
         return self
 
     async def __aexit__(
@@ -151,25 +154,39 @@ class Worker:
         holders, writer = self._calls.holders, OutputWriter(self._store)
         if holders is not None:
             holders.add(self.holder)
-        helpers = [asyncio.create_task(each) for each in (self._watch(), writer.run())]
-        helpers[0].add_done_callback(lambda _: self._news.set())
-        if holders is not None:
-            helpers.append(asyncio.create_task(self._release_dead()))
         try:
-            try:
-                await self._claim_until_stopped(writer, helpers[0])
-            except TallystickError as error:
-                logger.error("%r stops: %s", self, error)
-                await self._hand_back()
-                raise
-            await self._hand_back()
+            async with LongLivedTasks() as tasks:
+                tasks.start("watch for runs", lambda: self._stop_on_error(self._watch()), restarts=True)
+                tasks.start("write the output of runs", writer.run, restarts=True)
+                tasks.start("release the runs of dead workers", self._release_dead, restarts=True)
+                try:
+                    await self._stop_on_error(self._claim_until_stopped(writer))
+                    await self._hand_back()
+                finally:
+                    for task in self._executions:
+                        task.cancel()
         finally:
-            tasks = [*helpers, *self._executions]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*self._executions, return_exceptions=True)
             if holders is not None:
                 holders.remove(self.holder)
+        if self._error is not None:
+            raise self._error
+
+    async def _stop_on_error(self, work: Awaitable[None]) -> None:
+        try:
+            await work
+        except TallystickError as error:
+            if not self._is_stopping:
+                logger.error("%r stops: %s", self, error)
+                self._error, self._is_stopping = error, True
+                self._news.set()
+
+    def _on_served(self, owner: asyncio.Task[object] | None, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            if (error := task.exception()) is not self._error:
+                logger.error("%r has stopped with an error", self, exc_info=error)
+        elif not (self._is_stopping or owner is None or owner.done() or owner.cancelling()):  # The loop isn't closing.
+            logger.error("%r has stopped, because other code cancelled its task; start a new worker", self)
 
     async def _watch(self) -> None:
         request = workflow_pb2.WatchWorkRequest(work=self._work, wants_holders=self._calls.holders is not None)
@@ -188,12 +205,10 @@ class Worker:
                     if execution.number in self._cancelled:
                         execution.cancel()
 
-    async def _claim_until_stopped(self, writer: OutputWriter, watching: asyncio.Task[None]) -> None:
+    async def _claim_until_stopped(self, writer: OutputWriter) -> None:
         failures = 0
         while not self._is_stopping:
             self._news.clear()
-            if watching.done():
-                watching.result()
             free = self._concurrency - sum(each.needs_worker for each in self._executions.values())
             if self._unanswered is not None or (self._has_work and free > 0):
                 try:

@@ -49,6 +49,7 @@ async def killed_afterwards(cluster, *workflows, **options):
         yield worker
     finally:
         client._calls.closed = True
+        worker._is_stopping = True  # A killed process logs nothing.
         worker._serving.cancel()
         await asyncio.wait([worker._serving])
         client._calls.closed = False

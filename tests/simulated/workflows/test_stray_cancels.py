@@ -1,0 +1,61 @@
+"""Other code in the process cancels a task of a worker."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import tallystick
+from tallystick.workflows.store import WorkflowStore
+from tests.simulated.workflows.harness import output_of, simulated
+
+
+@tallystick.step
+async def emit_despite_cancels():
+    await tallystick.emit("word")
+
+
+@tallystick.workflow(max_recoveries=0)
+async def speak_despite_cancels(agent):
+    await emit_despite_cancels()
+
+
+@pytest.mark.parametrize("name", ["watch for runs", "write the output of runs"])
+@simulated()
+async def test_the_task_is_restarted(cluster, client, name, caplog):
+    async with client.worker(speak_despite_cancels):
+        await asyncio.sleep(0.1)
+        next(task for task in asyncio.all_tasks() if task.get_name() == name).cancel()
+        run = await client.agent("a").start(speak_despite_cancels)
+        await run.result(timeout_s=5)
+    assert name in caplog.text
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+@simulated()
+async def test_output_on_its_way_is_stored_once(cluster, client, has_arrived, monkeypatch, caplog):
+    write = WorkflowStore.write
+
+    async def interrupted(store, method, request, *key):
+        if not hasattr(request, "batches"):
+            return await write(store, method, request, *key)
+        monkeypatch.setattr(WorkflowStore, "write", write)
+        if has_arrived:
+            await write(store, method, request, *key)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(WorkflowStore, "write", interrupted)
+    async with client.worker(speak_despite_cancels):
+        run = await client.agent("a").start(speak_despite_cancels)
+        await run.result(timeout_s=5)
+    assert await output_of(run) == [("value", "word"), ("end", "done")]
+    assert "restarting" in caplog.text
+
+
+@simulated()
+async def test_a_worker_whose_main_task_is_cancelled_says_so(cluster, client, caplog):
+    async with client.worker(speak_despite_cancels) as worker:
+        worker._serving.cancel()
+        await asyncio.sleep(0.1)
+    assert "other code cancelled its task" in caplog.text
