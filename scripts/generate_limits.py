@@ -71,7 +71,7 @@ PUBLIC: Final[dict[str, dict[str, str]]] = {
             USAGE_ANCESTORS""",
     },
     "Workflows in the client": {
-        "tallystick.workflows.gate": "RUN_CALLS",
+        "tallystick.workflows.control": "RUN_CALLS",
         "tallystick.workflows.output": "EVENT_BYTES RUN_OUTPUT_BYTES EVENT_OVERHEAD_BYTES",
         "tallystick.workflows.store": "LONGEST_S",
         "tallystick.workflows.execution": "WAITING_S",

@@ -80,7 +80,11 @@ async def _at_once(*_):
 
 GUARDS = (
     Guard(
-        "workflow-cancel", replaced(Cancellation, "holds", lambda *_: False), _run_cancelled, ("cancel",), seeds=(45,)
+        "workflow-cancel",
+        replaced(Cancellation, "came_before", lambda *_: False),
+        _run_cancelled,
+        ("cancel",),
+        seeds=(45,),
     ),
     Guard("workflow-ends", _cancel_ended_runs_too(), _run, ("workflow ends",)),
     Guard(

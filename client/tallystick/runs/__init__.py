@@ -12,12 +12,12 @@ Example:
     with tallystick.sync.connect("127.0.0.1:7420", namespace="demo") as client:
         client.agent("support").run(support, tickets)
 
-The modules, from the program down to the nodes:
+Read `replay.py` first: it has the path that every call takes. The other modules, from the program down to the nodes:
 
     the decorator   step_decorator, step_function, retry, json_conversion, state
-    a run           lifecycle (begins and ends it), run (makes its calls), scope, threads, child_runs, lease, pause,
-                    questions, pitfalls (warnings), frames
-    continuing it   identity (stored names), equal_calls, outcomes, failures, stored_errors, notes, recorded_arguments
+    a run           lifecycle (begins and ends it), scope, threads, lease, pause, pitfalls (warnings)
+    its calls       run (steps and recorded calls), once_per, asking, questions, child_runs
+    continuing it   identity (stored names), equal_calls, failures, stored_errors, notes, recorded_arguments
     stored steps    log (those of a run), agent_step (`agent.step`), steps (`agent.steps`), step_values, large_results,
                     turn
 """

@@ -13,12 +13,11 @@ from typing import Any, Final, TypeVar, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import CHILD, function_name, without_partial
 from tallystick.runs.json_conversion import Types, to_json
-from tallystick.runs.outcomes import Call
+from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 
 T = TypeVar("T")
@@ -39,13 +38,12 @@ class ChildCall:
         self._has_ended = False
         self._is_holding = False
         self._types = Types(without_partial(function))
-        caller = scope.caller(is_thread=caller_thread.get() is not None)
-        self._call = Call(caller, CHILD + agent[1], digest_of([scope.inside, list(agent), identity]))
+        self._call = Call(scope.caller(), CHILD + agent[1], digest_of([scope.inside, list(agent), identity]))
 
     async def recall(self) -> tuple[str, object] | None:
         """Return the name and the result of the child's run if it has finished. Raise its error if it has failed."""
-        self._call = await self._at_parent(self._parent.outcomes.recall(self._call))
-        if not self._call.is_kept:
+        await self._at_parent(self._parent.replay.begin(self._call))
+        if not self._call.has_outcome:
             return None
         kept = cast("dict[str, Any]", self._call.result)
         result = self._types.convert("return", kept["result"])
@@ -56,7 +54,7 @@ class ChildCall:
     async def making(self) -> AsyncGenerator[None]:
         """Run the child within the block."""
         try:
-            await self._at_parent(self._parent.outcomes.notes.write())
+            await self._at_parent(self._parent.replay.notes.write())
             yield
         except BaseException as error:
             await self.ended(error)
@@ -70,7 +68,7 @@ class ChildCall:
         """Let the caller store the child's error, if it has one. Only the first call counts."""
         if not self._has_ended:
             self._has_ended = True
-            await self._at_parent(self._parent.outcomes.ended(self._call, error))
+            await self._at_parent(self._parent.replay.end(self._call, error))
             await self._at_parent(self._hold())
 
     async def returns(self) -> None:
@@ -101,7 +99,7 @@ class ChildCall:
 
     async def _store(self, kept: JSON) -> None:
         try:
-            await self._at_parent(self._parent.outcomes.keep(self._call, kept))
+            await self._at_parent(self._parent.replay.keep(self._call, kept))
         except StaleOwner:
             if not self._parent.has_ended:  # Otherwise the caller has just ended, and has released its lease.
                 raise

@@ -1,9 +1,8 @@
-"""The life of a run: it waits for its turn and its lease, begins or continues, and ends or stores its error."""
+"""The life of a run: it waits for earlier runs and its lease, begins or continues, and ends or stores its error."""
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
 import itertools
 import logging
@@ -21,6 +20,7 @@ from tallystick.errors import Invalid, TallystickError, Unavailable, Undecided
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.leases.write_epoch import NO_LEASE
 from tallystick.runs import pitfalls
+from tallystick.runs.asking import Asking
 from tallystick.runs.child_runs import ChildCall
 from tallystick.runs.equal_calls import Origins
 from tallystick.runs.identity import (
@@ -43,6 +43,7 @@ from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.notes import OBJECT, Notes
 from tallystick.runs.pause import PauseGrants
 from tallystick.runs.questions import Question, schema_of
+from tallystick.runs.replay import Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
@@ -130,7 +131,6 @@ class Runs:
         self._check_not_inside()
         arguments = run_arguments(function, args, kwargs)
         identity = run_identity(function, arguments)
-        submit = submit or functools.partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         caller = CURRENT.get()
         child = None if caller is None or caller.run.has_ended else ChildCall(caller, self._key, function, identity)
         if child is not None and (kept := await child.recall()) is not None:
@@ -148,7 +148,9 @@ class Runs:
                 found = _Found(next_run(identity_of(found.name), ended_name(found.name)))
             name, log = found.name, self._log(found)
             guard, module = self._agent.steps.results.guard, module_name(function)
-            run = Run(self._key, name, log, self._questions, self._environment, submit, gate, guard, module=module)
+            replay = Replay(self._agent.name, name, log, gate, self._environment.rng, guard, module=module)
+            asking = Asking(self._key, replay, self._environment.unix_ms, lambda _, *asked: self._questions.ask(*asked))
+            run = Run(self._key, replay, asking, submit)
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
             execution = Execution(scope)
@@ -162,18 +164,19 @@ class Runs:
                 if child is not None:
                     await child.ended(given_up.error)
                 await _store_error(self._agent, name, given_up.error)
-                await self._end(name, log, lease, may_have_questions=run.has_asked or _has_questions(lease))
+                await self._end(name, log, lease, may_have_questions=asking.has_asked or _has_questions(lease))
                 raise given_up.error from given_up.error.__cause__
             except BaseException as error:
                 if child is not None:  # First, or a kill in between would let the child try again.
                     await child.ended(error)
-                await run.outcomes.scope_ended(scope, error)
+                with suppress(TallystickError):  # The next execution then raises the failure once more, and forgets it.
+                    await replay.notes.forget(replay.to_try_again(scope, error))
                 await _store_error(self._agent, name, error)
                 raise
-            run.outcomes.continues(scope)
+            replay.warn_if_past_cancel(scope)
             if child is not None:
                 await child.keep(name, execution.result)
-            await self._end(name, log, lease, may_have_questions=run.has_asked or _has_questions(lease))
+            await self._end(name, log, lease, may_have_questions=asking.has_asked or _has_questions(lease))
 
     async def _end(self, name: str, log: AgentLog, lease: RunLease | None = None, *, may_have_questions: bool) -> None:
         """Withdraw the questions of a run and record its end, which also releases `lease` if the run has that."""
@@ -191,7 +194,7 @@ class Runs:
 
     @asynccontextmanager
     async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
-        """Wait for the turn of a run and for its lease."""
+        """Wait for the agent's earlier runs and for its lease."""
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(_in_start_order(self._agent))
             await stack.enter_async_context(self._one_at_a_time)
@@ -274,7 +277,7 @@ class Runs:
                 await self._agent.steps.load(prefix=f"{run.name}:")
             else:
                 self._agent.steps._use_loaded(found.results)  # noqa: SLF001 - it is no part of the public class
-            await run.outcomes.load(earlier)
+            await run.replay.load(earlier)
             logger.warning(
                 "agent %s continues its run of %s from %s, with %d kept results; resume=False begins again",
                 self._agent.name,
@@ -284,7 +287,7 @@ class Runs:
             )
         else:
             self._agent.steps.forget()
-        _compare_object(function, run.outcomes.notes, run.outcomes.cause)
+        _compare_object(function, run.replay.notes, run.replay.cause)
 
     async def ask(
         self,

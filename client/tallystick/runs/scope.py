@@ -15,8 +15,10 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tallystick._model.digests import digest_of
+from tallystick.causality.read_tracker import caller_thread
+from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
-from tallystick.runs.equal_calls import Counts
+from tallystick.runs.equal_calls import Counts, Wanted
 from tallystick.runs.failures import Failures
 from tallystick.runs.frames import calling_frame, site_of
 
@@ -26,8 +28,8 @@ if TYPE_CHECKING:
 _DONE_ANSWERS: Final = 5
 """A task keeps the last answer of `done()` for at most this many functions."""
 
-_TURNS: Final = 12
-"""Turns of the event loop before each result. They let tasks that were just created make their calls, and let the last
+_ITERATIONS: Final = 12
+"""Iterations of the event loop before each result. They let new tasks make their calls, and let the last
 result reach whoever waits for it: each level of `gather`, `wait` or `wait_for` takes up to three."""
 
 _HOLD_S: Final = 5.0
@@ -80,8 +82,10 @@ class Scope:
         around = takewhile(lambda each: each.label != label, answers if scope is self else ())
         _LAST_DONE.set((self, (*around, _DoneAnswer(label, digest_of(step), is_done))[-_DONE_ANSWERS:]))
 
-    def caller(self, *, is_thread: bool) -> Caller:
+    def caller(self, *, is_thread: bool | None = None) -> Caller:
         """Describe the code that is making a call. It must be called in that code's context."""
+        if is_thread is None:  # The blocking client makes its calls on the event loop, for a thread that waits.
+            is_thread = caller_thread.get() is not None
         scope, answers = _LAST_DONE.get() or (None, ())
         if scope is not self:
             return Caller(self, is_thread, sys.exception())
@@ -112,6 +116,10 @@ class Caller:
         """The step that the call is made for, or ""."""
         return "" if self.is_done else self.asked
 
+    def wanted(self, twins: frozenset[str]) -> Wanted:
+        """Say which of several equal stored calls can be this one."""
+        return Wanted(self.asked, self.is_done, self.site, twins, self.within)
+
 
 def record_use(namespace: str, agent: str, branch: str) -> None:
     """Report to a run if its own code, outside of steps, is reading or writing an agent."""
@@ -120,8 +128,8 @@ def record_use(namespace: str, agent: str, branch: str) -> None:
         return
     if scope.run.agent == (namespace, agent, branch):
         scope.run.used_outside_steps()
-    elif not scope.run.has_ended:
-        scope.run.used_other_agent()
+    elif scope.run.workflow and not scope.run.has_ended:
+        pitfalls.used_other_agent_in_workflow(scope.run.workflow)
 
 
 def outside_runs() -> AbstractContextManager[None]:
@@ -155,8 +163,8 @@ class ResultOrder:
         self._looking: dict[int, None] = {}
         self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
         self._holds: dict[object, asyncio.TimerHandle] = {}
-        self._turns_left = 0
-        self._is_turning = False
+        self._iterations_left = 0
+        self._is_counting = False
 
     @contextmanager
     def looking(self) -> Iterator[None]:
@@ -170,7 +178,7 @@ class ResultOrder:
             self._start()
 
     def hold(self, holder: object) -> None:
-        """Hold back all results until `release`, since the call whose turn it is can't return at once."""
+        """Hold back all results until `release`, since the call that is next can't return at once."""
         self._holds[holder] = asyncio.get_running_loop().call_later(_HOLD_S, self.release, holder)
 
     def release(self, holder: object) -> None:
@@ -183,7 +191,7 @@ class ResultOrder:
         """Return a mark for `after_kept`."""
         return next(self._numbers)
 
-    async def turn(self, seq: float) -> None:
+    async def wait(self, seq: float) -> None:
         """Wait until the result that was stored at this seq may be returned."""
         released = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (seq, next(self._numbers), released))
@@ -193,20 +201,20 @@ class ResultOrder:
     async def after_kept(self, began: int) -> None:
         """Let a call that was really made return after those that were waiting for kept results when it `began`."""
         if self._waiting or self._holds or next(iter(self._looking), math.inf) < began:
-            await self.turn(math.inf)
+            await self.wait(math.inf)
 
     def _start(self) -> None:
-        self._turns_left = _TURNS
-        if self._waiting and not self._is_turning:
-            self._is_turning = True
-            asyncio.get_running_loop().call_soon(self._turn)
+        self._iterations_left = _ITERATIONS
+        if self._waiting and not self._is_counting:
+            self._is_counting = True
+            asyncio.get_running_loop().call_soon(self._count_down)
 
-    def _turn(self) -> None:
-        if self._turns_left:
-            self._turns_left -= 1
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _count_down(self) -> None:
+        if self._iterations_left:
+            self._iterations_left -= 1
+            asyncio.get_running_loop().call_soon(self._count_down)
             return
-        self._is_turning = False
+        self._is_counting = False
         if not (self._looking or self._holds):
             _, _, released = heapq.heappop(self._waiting)
             if not released.done():

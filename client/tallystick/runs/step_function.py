@@ -201,9 +201,11 @@ class StepCall:
     @contextmanager
     def _watching_changes(self) -> Iterator[None]:
         """Warn if the step changes its object or an argument, which its kept result will not do."""
-        before = pitfalls.plain_fields(self.owner)
+        owner = self.owner
+        before = {} if owner is None else pitfalls.plain_fields(owner)
         yield
-        changed = [f"self.{name}" for name in pitfalls.differing(before, pitfalls.plain_fields(self.owner))]
+        fields = [] if owner is None else pitfalls.differing(before, pitfalls.plain_fields(owner))
+        changed = [f"self.{name}" for name in fields]
         for name, given in self.given.items():
             with suppress(Invalid, RuntimeError):  # It is no JSON any more, or another thread is changing it.
                 if isinstance(given, dict | list) and not is_argument(self.arguments.get(name, given), given):

@@ -15,13 +15,16 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
+from tallystick._blocking.caller_thread import Submit
 from tallystick._blocking.portal import Portal
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._util.must_await import must_await
 from tallystick.leases.pause_gate import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
+from tallystick.runs.asking import Asking
 from tallystick.runs.log import Change, Effect, StoredStep
 from tallystick.runs.questions import Question, check_answer, schema_of
+from tallystick.runs.replay import Call, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
@@ -160,7 +163,7 @@ class _Answers:
     def __init__(self, answers: Answers) -> None:
         self._answers = answers
 
-    async def ask(self, question: Question, timeout_s: float | None) -> JSON:  # noqa: ARG002 - as of `RunQuestions`
+    async def answer(self, _call: Call, question: Question, _timeout_s: float | None) -> JSON:
         return check_answer(question, self._find(question))
 
     def _find(self, question: Question) -> JSONLike:
@@ -213,15 +216,6 @@ class _Memory:
         return StoredStep(is_completed=True, result=decode(self._results[name])) if name in self._results else None
 
 
-class _Outside:
-    """The clock of the machine."""
-
-    rng: Final = Random(0)
-
-    def unix_ms(self) -> int:
-        return time.time_ns() // 1_000_000
-
-
 @contextmanager
 def _executing(scope: Scope) -> Iterator[None]:
     try:
@@ -238,14 +232,15 @@ async def _run_async(
     asking: _Answers,
     steps: _Memory,
 ) -> Any:
-    loop = asyncio.get_running_loop()
-    scope = await _make(asking, steps, lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop))
+    scope = await _make(asking, steps)
     with _executing(scope):
         return await function(TestAgent(scope), *args, **kwargs)
 
 
-async def _make(asking: _Answers, steps: _Memory, submit: Callable[[Coroutine[object, None, JSON]], Any]) -> Scope:
-    return Scope(Run(_AGENT, "test", steps, asking, _Outside(), submit, PauseGate(), sleep=lambda _: asyncio.sleep(0)))
+async def _make(answers: _Answers, steps: _Memory, submit: Submit[JSON] | None = None) -> Scope:
+    replay = Replay(_AGENT[1], "test", steps, PauseGate(), Random(0), sleep=lambda _: asyncio.sleep(0))
+    asking = Asking(_AGENT, replay, lambda: time.time_ns() // 1_000_000, answers.answer)
+    return Scope(Run(_AGENT, replay, asking, submit))
 
 
 async def _nothing() -> None:

@@ -4,7 +4,7 @@
 claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, the agent of `workflow_agent.py`, and:
 
     code.py            runs the function; `tasks.py` sees what its tasks do, and `handlers.py` what it would catch
-    gate.py            lets each call pass, or holds it back
+    control.py         adds the last three parts to the path of a call, which is in `runs/replay.py`
     waits.py           sleeps, and waits for messages, answers and other runs
     suspension.py      gives up the worker when the code only waits
     cancellation.py    delivers a cancel at the same place in every execution

@@ -15,8 +15,8 @@ from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick.runs.notes import CANCELLED, Note
-from tallystick.runs.outcomes import Call
 from tallystick.runs.pitfalls import warn_once
+from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.code import Code
@@ -36,15 +36,13 @@ class Cancellation:
 
     Args:
         scope: that of the workflow's own code.
-
-    Attributes:
-        is_replaying: the code has made no new call yet, so it may have kept results before it.
     """
 
     def __init__(self, stored: workflow_pb2.RunInfo, scope: Scope, code: Code, suspension: Suspension) -> None:
         self.is_wanted = bool(stored.cancel)
         self.is_delivered = False
-        self.is_replaying = stored.has_run_before
+        self._is_replaying = stored.has_run_before
+        """The code has made no new call yet, so it may have kept results before it."""
         self._stored, self._scope, self._code, self._suspension = stored, scope, code, suspension
         self._loop = asyncio.get_running_loop()
         self._earlier: Note | None = None
@@ -112,13 +110,24 @@ class Cancellation:
             self._returned, self._returned_s = self._returned + 1, self._loop.time()
             self._tell_news()
 
-    def holds(self, call: Call, outcome_seq: int) -> bool:
-        """Return whether an earlier execution got the cancel before the outcome of this call, stored at that seq."""
+    async def admit(self, call: Call) -> None:
+        """Raise the cancel in a call, unless the code got its stored outcome before the cancel or in spite of it."""
+        if not call.has_outcome or self.came_before(call):
+            try:
+                await self.hold(call)
+            except (asyncio.CancelledError, Cancelled):
+                if not (call.has_outcome and self._has_continued(call)):
+                    raise
+        if not call.has_outcome:
+            self._is_replaying = False
+
+    def came_before(self, call: Call) -> bool:
+        """Return whether an earlier execution got the cancel before the stored outcome of this call."""
         if self._code.is_blocking:
             return call.key in self._to_reach
         if self._earlier is None or self.is_delivered:
             return False
-        return call.key in self._to_reach or outcome_seq > self._earlier.seq or bool(self._note(_ENDED, call.key))
+        return call.key in self._to_reach or call.outcome_seq > self._earlier.seq or bool(self._note(_ENDED, call.key))
 
     async def hold(self, call: Call) -> None:
         """Raise the cancel in a call that has no outcome yet, if it is due. Return if it belongs to other calls."""
@@ -132,14 +141,14 @@ class Cancellation:
             finally:
                 del self._held[call.key]
 
-    def has_continued(self, call: Call) -> bool:
+    def _has_continued(self, call: Call) -> bool:
         """Return whether this call had an outcome in an earlier execution, although the cancel had reached it."""
         return self.is_delivered and bool(self._note(_CONTINUED, call.key)) and not self._note(_ENDED, call.key)
 
     async def note_outcome(self, call: Call) -> None:
         """Remember a call that has a result or a failure after the cancel, as a step does that has caught it."""
         if call.key in self._reached:
-            await self._scope.order.turn(math.inf)  # A `TaskGroup` takes some turns to pass the cancel on.
+            await self._scope.order.wait(math.inf)  # A `TaskGroup` takes some iterations to pass the cancel on.
             self._add_note(_CONTINUED, call.key)
 
     def note_cancel(self, call: Call) -> None:
@@ -179,15 +188,15 @@ class Cancellation:
 
     async def _deliver_when_due(self) -> None:
         """Results that the code has not seen yet come first, and later ones wait behind the cancel."""
-        await self._scope.order.turn(math.inf)
+        await self._scope.order.wait(math.inf)
         while not ((is_same_place := self._is_at_earlier_place()) or self._is_due_elsewhere()):
             self._news = self._loop.create_future()
             news = [self._news, *self._code.tasks.wake_ups()]
             await asyncio.wait(news, timeout=_LOOK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
-            await self._scope.order.turn(math.inf)
+            await self._scope.order.wait(math.inf)
         self._deliver(is_same_place=is_same_place)
         held = dict(self._held)
-        await self._scope.order.turn(math.inf)  # By then it has reached the calls that the function's task awaits.
+        await self._scope.order.wait(math.inf)  # By then it has reached the calls that the function's task awaits.
         for key, released in held.items():
             if self._note(_ENDED, key) or not (is_same_place or key in self._to_reach):
                 released.cancel()
@@ -216,7 +225,7 @@ class Cancellation:
 
     def _is_due_elsewhere(self) -> bool:
         """Return whether to wait no longer for kept results, or for the place of an earlier execution."""
-        if not self.is_replaying:
+        if not self._is_replaying:
             return True
         tasks, quiet_s = self._code.tasks, self._loop.time() - self._returned_s
         if quiet_s >= _LONGEST_S:
@@ -250,12 +259,12 @@ class Cancellation:
         self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=tasks.places())
 
     def _note(self, what: str, key: str = "") -> Note | None:
-        return self._scope.run.outcomes.notes.get(CANCELLED, self._note_key(what, key))
+        return self._scope.run.replay.notes.get(CANCELLED, self._note_key(what, key))
 
     def _add_note(self, what: str, key: str = "", **value: object) -> None:
         """The note is stored before anything that the code does afterwards."""
         if self._note(what, key) is None:
-            self._scope.run.outcomes.notes.add(CANCELLED, self._note_key(what, key), value)
+            self._scope.run.replay.notes.add(CANCELLED, self._note_key(what, key), value)
 
     def _note_key(self, what: str, key: str) -> str:
         return digest_of([what, key, self._stored.retries])  # A run that is retried can be cancelled anew.

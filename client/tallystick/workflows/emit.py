@@ -9,7 +9,7 @@ from typing import Final
 from tallystick.errors import Invalid
 from tallystick.runs.scope import CURRENT
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.execution import Execution
+from tallystick.workflows.execution import execution_of
 
 USAGE_NAMES: Final = 32
 """Maximum number of different names in the usage of a run."""
@@ -68,5 +68,5 @@ def usage(**numbers: float) -> None:
 
 def _add(kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
     scope = CURRENT.get()
-    if scope is not None and isinstance(scope.run, Execution):
-        scope.run.emit(scope, kind, value)
+    if scope is not None and (execution := execution_of(scope)) is not None:
+        execution.control.emit(scope, kind, value)

@@ -1,6 +1,6 @@
 """One execution of a run by a worker: from the claim until the run ends, is suspended, or loses its lease.
 
-It is a `Run`, so steps, questions and remembered failures work as they do in `Agent.run`. This module loads the run,
+It has a `Run`, so steps, questions and remembered failures work as they do in `Agent.run`. This module loads the run,
 calls its function and stores how that has ended. The package's docstring lists the parts that it puts together.
 """
 
@@ -12,9 +12,8 @@ import inspect
 import logging
 import re
 import traceback
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -23,33 +22,32 @@ from tallystick._model.json import JSON, check_text
 from tallystick._rpc.calls import Calls
 from tallystick.errors import Conflict, Reason, Refused, TallystickError
 from tallystick.leases.pause_gate import PauseGate
+from tallystick.runs.asking import Asking
 from tallystick.runs.identity import NOTE
-from tallystick.runs.json_conversion import to_json
 from tallystick.runs.log import AgentLog
-from tallystick.runs.outcomes import Call
-from tallystick.runs.pitfalls import cleaned_up_while_waiting, used_other_agent_in_workflow
-from tallystick.runs.questions import Question, Questions
+from tallystick.runs.pitfalls import cleaned_up_while_waiting
+from tallystick.runs.questions import Questions
+from tallystick.runs.replay import Call, Replay
 from tallystick.runs.retry import GiveUp
-from tallystick.runs.run import Invoke, Run, recorded
-from tallystick.runs.scope import CURRENT, Scope, outside_runs
+from tallystick.runs.run import Run, recorded
+from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.stored_errors import stored_error
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
-from tallystick.workflows.gate import GatedOutcomes
+from tallystick.workflows.control import WorkflowControl
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.store import Duration
 from tallystick.workflows.suspension import Suspension
 from tallystick.workflows.values import Suspended, steps_name
-from tallystick.workflows.waits import Waits, current_caller
+from tallystick.workflows.waits import Waits
 
 if TYPE_CHECKING:
     from tallystick._blocking.caller_thread import Submit
     from tallystick.agents.agent import Agent
     from tallystick.leases.lease import ClaimedLease
     from tallystick.runs.agent_step import Effect
-    from tallystick.runs.step_function import StepCall, StepFunction
     from tallystick.workflows.decorator import Workflow
 
 WAITING_S: Final = 2.0
@@ -57,7 +55,6 @@ WAITING_S: Final = 2.0
 
 _UNWIND_S: Final = 5.0
 """How long the code may take to end after `Suspended`, before its task is cancelled."""
-_QUESTION_ID_CHARS: Final = 8
 _NOT_THE_WORKFLOWS: Final = re.compile("/tallystick/|/concurrent/futures/")
 """Files that a traceback leaves out. The error of a blocking call passes through a future."""
 
@@ -71,14 +68,14 @@ class Blocking(NamedTuple):
     submit: Submit[JSON]
 
 
-class Execution(Run):
+class Execution:
     """Executes one claimed run.
 
     Args:
         stored: the run as the claim returned it.
         agent: the object that the function gets. Its writes carry the epoch of `lease`.
         blocking: set if the function is a plain one, which then gets a thread.
-        on_change: called when `needs_worker` may have changed.
+        on_change: called when `needs_worker` has become false.
     """
 
     def __init__(
@@ -94,41 +91,33 @@ class Execution(Run):
         self.store: Final = writer.store
         self.id: Final = stored.id
         self.number: Final = stored.number
+        self.agent: Final = (agent.namespace, agent.name, agent.branch)
+        self.gate: Final = PauseGate()
         self.is_end_stored = False
         self._calls: Calls = self.store.calls
         self._agent_log = AgentLog(agent)
         self._people = Questions(self._calls, agent.namespace, agent.client.agent)
         self._stored, self._workflow, self._agent, self._lease = stored, workflow, agent, lease
-        self._blocking, loop = blocking, asyncio.get_running_loop()
-        self._scope, self._code = Scope(self), Code(self, is_blocking=blocking is not None)
-        self.suspension: Final = Suspension(stored, self._code, lease, WAITING_S, self._store_suspension, on_change)
-        self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
-        super().__init__(
-            (agent.namespace, agent.name, agent.branch),
-            steps_name(stored.token),
-            self._agent_log,
-            self._people,
-            self._calls.runtime,
-            blocking.submit if blocking else lambda coroutine: asyncio.run_coroutine_threadsafe(coroutine, loop),
-            PauseGate(),
-            self._calls.guard,
-            outcomes=GatedOutcomes(stored, self._agent_log, self._code, self.suspension, self.cancellation),
-        )
-        self.suspension.over.add_done_callback(lambda _: self._gate.open())
-        self.waits: Final = Waits(
-            self, stored, self.store, self._people, lease, self._code, self.suspension, self.cancellation
-        )
-        self._output = Output(writer, stored, self.abandon)
-        self._attempts: dict[str, int] = {}
-        self._last_kept = ""
+        self._blocking = blocking
         self._oldest_read: int | None = None
-        self._polling: object = None
+
+        runtime, name = self._calls.runtime, steps_name(stored.token)
+        self._replay = Replay(agent.name, name, self._agent_log, self.gate, runtime.rng, self._calls.guard)
+        asking = Asking(self.agent, self._replay, runtime.unix_ms, lambda *args: self.waits.answer(*args), stored.token)
+        submit = blocking.submit if blocking else None
+        self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
+        self._scope, self._code = Scope(self.run), Code(self.run, is_blocking=blocking is not None)
+        self.suspension: Final = Suspension(stored, self._code, lease, WAITING_S, self._store_suspension, on_change)
+        self.suspension.over.add_done_callback(lambda _: self.gate.open())
+        self.cancellation: Final = Cancellation(stored, self._scope, self._code, self.suspension)
+        self._output = Output(writer, stored, self.abandon)
+        parts = self._code, self.suspension, self.cancellation
+        self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
+        self.control: Final = WorkflowControl(stored, self.store, self._agent_log, self._output, *parts)
+        self._replay.control = self.control
+        self._last_kept = ""
 
     # For the worker
-
-    @property
-    def gate(self) -> PauseGate:
-        return self._gate
 
     @property
     def needs_worker(self) -> bool:
@@ -143,7 +132,7 @@ class Execution(Run):
                 await self._load()
                 await self._end(*await self._run_code())
         finally:
-            if not self.has_ended:
+            if not self.run.has_ended:
                 self.abandon()
             self.suspension.mark_over()
             self.cancellation.close()
@@ -174,26 +163,6 @@ class Execution(Run):
         """Record that the code has read the state at a seq, which a retry needs again."""
         self._oldest_read = seq if self._oldest_read is None else min(self._oldest_read, seq)
 
-    def emit(self, scope: Scope, kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
-        """Add an event to the output. Any thread may call this."""
-        if self.suspension.over.done() and not self.has_ended:
-            raise Suspended
-        self.check_running()
-        if kind == workflow_pb2.OUTPUT_KIND_VALUE and self._blocking is not None and scope.inside:
-            self.cancellation.raise_in_thread(scope.inside)
-        if scope.inside and not scope.attempt:  # It is the effect of `agent.step`.
-            self._begin_attempt(scope, int(self._stored.has_run_before))
-        text = self.store.values.text(to_json(value))
-        if not scope.inside:  # The node knows it by this name if an earlier execution has emitted it.
-            digest = digest_of([kind, text.decode()])
-            step = f"{digest}:{scope.counts.next(digest)}"
-        elif scope.attempt == self._attempts[scope.inside]:
-            step = scope.inside.removeprefix(f"{self.name}:")
-        else:
-            return  # A thread or task has outlived its attempt.
-        event = workflow_pb2.OutputEvent(kind=kind, step=step, attempt=scope.attempt, value=text)
-        self._output.add(event, self._agent_log.deferred_begin(scope.inside))
-
     async def sleep(self, until: datetime | Duration, key: str) -> None:
         """Wait for a duration or until a time. See `Agent.sleep`."""
         await self.waits.sleep(until, key)
@@ -217,22 +186,20 @@ class Execution(Run):
     async def named_step(self, name: str, effect: Effect, run: Callable[[Effect], Awaitable[JSON]]) -> JSON:
         """Let `run` do what `Agent.step` does with an effect, as one of the run's calls."""
         check_text(step=name)
-        caller = current_caller()
+        caller = self._scope.caller()
 
         async def flushed(result: Any) -> Any:
             result = await result if inspect.isawaitable(result) else result
             await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
             return result
 
-        with outside_runs():
-            call = await self.outcomes.recall(Call(caller, "agent.step", digest_of(["agent.step", name]), name))
-            if call.is_kept:
-                return call.result
-            async with self.outcomes.making(call):
-                await self.outcomes.notes.write()
-                # The effect has its own scope, since a later execution skips the calls in it.
-                with self.suspension.in_step(is_thread=caller.is_thread), Scope(self, name).entered():
-                    return await run(functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs))))
+        async def make(_call: Call) -> JSON:
+            await self._replay.notes.write()
+            # The effect has its own scope, since a later execution skips the calls in it.
+            with self.suspension.in_step(is_thread=caller.is_thread), Scope(self.run, name).entered():
+                return await run(functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs))))
+
+        return await self._replay.call(Call(caller, "agent.step", digest_of(["agent.step", name]), name), make)
 
     def check_other_agent(self, agent: str) -> None:
         """Refuse a wait for a run that is queued behind this one."""
@@ -242,65 +209,6 @@ class Execution(Run):
                 reason=Reason.RUN_CIRCLE,
             )
 
-    # Where it differs from a plain run
-
-    def used_other_agent(self) -> None:
-        used_other_agent_in_workflow(self._workflow.name)
-
-    async def is_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
-        name = step.once_name(values)
-
-        async def look(_key: str) -> JSON:
-            found = await self._agent_log.find(name)
-            return found is not None and found.is_completed
-
-        return bool(await self.record(scope, "done", name, look))
-
-    def _saw_done(self, scope: Scope, step: StepFunction, values: tuple[object, ...], *, is_done: bool) -> None:
-        """The answer is kept, so every execution makes the same calls."""
-
-    async def ask(
-        self, scope: Scope, value: JSON, response_schema: JSON, timeout_s: float | None, question_id: str | None = None
-    ) -> JSON:
-        self.waits.has_named_questions |= question_id is not None
-        if timeout_s != 0 or scope.inside or self._code.may_catch_error():
-            return await super().ask(scope, value, response_schema, timeout_s, question_id)
-        # The `TimeoutError` would fail the run after its `finally` blocks had cleaned up. It is suspended instead.
-        self._polling = asyncio.current_task()
-        try:
-            return await super().ask(scope, value, response_schema, None, question_id)
-        finally:
-            self._polling = None
-
-    def _named(self, question: Question, question_id: str) -> Question:
-        """It belongs to the run all the same, since models and loops reuse their ids."""
-        return replace(question, id=question_id)
-
-    def _question_id(self, name: str) -> str:
-        """The node withdraws the questions of a run that ends, and knows them by the first part."""
-        return self._stored.token[:_QUESTION_ID_CHARS] + digest_of(name)[:_QUESTION_ID_CHARS]
-
-    async def _answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
-        return await self.waits.answer(call, question, timeout_s, is_poll=asyncio.current_task() is self._polling)
-
-    async def _invoke(
-        self, invoke: Invoke, call: Call, step: StepCall, scope: Scope, filled: Mapping[str, object]
-    ) -> JSON:
-        self._begin_attempt(scope, int(call.found is not None))
-        with self.suspension.in_step(is_thread=call.caller.is_thread):
-            result = await invoke(step, scope, filled)
-        await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
-        await self.suspension.check_not_over()
-        return result
-
-    def _begin_attempt(self, scope: Scope, assumed: int) -> None:
-        """Number the attempt at a step, after `assumed` others if none is known, and withdraw the output of those."""
-        earlier = self._attempts.get(scope.inside, assumed)
-        scope.attempt = self._attempts[scope.inside] = earlier + 1
-        if earlier:
-            kind, name = workflow_pb2.OUTPUT_KIND_RESET, scope.inside.removeprefix(f"{self.name}:")
-            self._output.add(workflow_pb2.OutputEvent(kind=kind, step=name, attempt=scope.attempt))
-
     # The life of the execution
 
     async def _load(self) -> None:
@@ -308,17 +216,17 @@ class Execution(Run):
         if not stored.arguments:  # The claim's answer had no room for them.
             whole = (await self.store.get(stored.agent, stored.id)).run
             stored.arguments, stored.result = whole.arguments, whole.result
-        earlier = await self._agent_log.earlier(self.name) if stored.has_run_before else []
+        earlier = await self._agent_log.earlier(self.run.name) if stored.has_run_before else []
         self._agent_log.defer_begins(step.name for step in earlier)
-        self._attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
+        self.control.attempts = {step.name: step.attempt for step in earlier if NOTE not in step.name}
         kept = [(step.ended_seq, step.name) for step in earlier if step.is_completed and NOTE not in step.name]
         self._last_kept = max(kept, default=(0, ""))[1]
         if earlier:
-            await self._agent.steps.load(prefix=f"{self.name}:")
-            await self.outcomes.load(earlier)
+            await self._agent.steps.load(prefix=f"{self.run.name}:")
+            await self._replay.load(earlier)
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
-            await self.outcomes.notes.forget(self.outcomes.notes.named(failure.get("forget", ())))
+            await self._replay.notes.forget(self._replay.notes.named(failure.get("forget", ())))
 
     async def _run_code(self) -> tuple[workflow_pb2.RunStatus.ValueType, JSON]:
         """Return the status and the result with which the run ends, or raise `Suspended`."""
@@ -363,8 +271,8 @@ class Execution(Run):
         if cleanup := scope.failures.cleanup_while_waiting(error):
             cleaned_up_while_waiting(cleanup)
         ending = [note for failure in scope.failures.that_ended(error) for note in failure.notes]
-        forget = [] if isinstance(error, GiveUp) else self.outcomes.notes.drop(ending)
-        await self.outcomes.notes.write()
+        forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
+        await self._replay.notes.write()
         frames = traceback.extract_tb(error.__traceback__)
         if isinstance(error, GiveUp):
             error = error.error
@@ -377,14 +285,12 @@ class Execution(Run):
         return {"error": stored_error(error), "forget": list(forget), "traceback": "".join(traceback.format_list(own))}
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:
-        self.has_ended = True
+        self.run.has_ended = True
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])  # A cancelled step ends under the lease.
         await self.suspension.check_not_over()
-        if (
-            self.waits.has_named_questions and status != workflow_pb2.RUN_STATUS_FAILED
-        ):  # The node withdraws the others.
-            await self._people.withdraw(self.agent[1], run=self.name)
+        if self.run.asking.has_own_ids and status != workflow_pb2.RUN_STATUS_FAILED:  # The node withdraws the others.
+            await self._people.withdraw(self.agent[1], run=self.run.name)
         try:
             await self._store_end(status, result)
         except Refused as error:  # The result is too large, or names a payload that doesn't exist.
@@ -402,17 +308,17 @@ class Execution(Run):
             unseen=() if status == workflow_pb2.RUN_STATUS_FAILED else self.waits.unseen,  # A retry gets them.
             actor=self.store.actor,
         )
-        async with self._gate.write():  # A pause writes under the run's lease, which this ends.
+        async with self.gate.write():  # A pause writes under the run's lease, which this ends.
             await self._lease.ended_by(self.store.write(lambda stub: stub.EndRun, request))
         self.is_end_stored = True
 
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))
         request.actor = self.store.actor
-        await self.outcomes.notes.write()
+        await self._replay.notes.write()
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])
-        async with self._gate.write():
+        async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
 
     async def _watch_lease(self) -> None:
@@ -430,4 +336,9 @@ class Execution(Run):
 def current_execution() -> Execution | None:
     """Return the execution that the calling code belongs to, or None."""
     scope = CURRENT.get()
-    return scope.run if scope is not None and isinstance(scope.run, Execution) and not scope.run.has_ended else None
+    return None if scope is None or scope.run.has_ended else execution_of(scope)
+
+
+def execution_of(scope: Scope) -> Execution | None:
+    """Return the execution that a scope belongs to, or None in a plain run."""
+    return cast("Execution | None", scope.run.execution)

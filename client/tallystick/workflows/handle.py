@@ -178,7 +178,7 @@ class RunHandle(Generic[ResultT]):
             agent=self._store.ref(self._agent), id=self._id, wants_output=True, after_seq=int(text)
         )
         async with AsyncExitStack() as stack:
-            if (execution := current_execution()) is not None and execution.loop is asyncio.get_running_loop():
+            if (execution := current_execution()) is not None and execution.run.loop is asyncio.get_running_loop():
                 stack.enter_context(execution.suspension.reading_output())
             async for response in await stack.enter_async_context(aclosing(self._follow(request))):
                 run = response.run

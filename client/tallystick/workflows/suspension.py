@@ -56,7 +56,7 @@ class Suspension:
     Args:
         patience_s: how long the code may do nothing but wait.
         store: completes the request that suspends the run, and sends it.
-        on_change: called when `needs_worker` may have changed.
+        on_change: called when `needs_worker` has become false.
 
     Attributes:
         calls: the number of calls outside steps that have not returned.
@@ -178,7 +178,7 @@ class Suspension:
     def reading_output(self) -> Iterator[None]:
         """Within the block the code follows another run, which may need this place."""
         self._readers += 1
-        self._on_change()
+        self._offer_place()
         try:
             yield
         finally:
@@ -225,7 +225,11 @@ class Suspension:
         is_idle = 0 < self.calls == self._held + sum(not wait.is_inside for wait in self.waits)
         if is_idle and self.suspending is None and not self.over.done():
             self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
-        self._on_change()
+        self._offer_place()
+
+    def _offer_place(self) -> None:
+        if not self.needs_worker:
+            self._on_change()
 
     def _begin_suspending(self) -> None:
         has_time_limit = self._code.tasks.has_time_limit()
@@ -262,7 +266,7 @@ class Suspension:
                 "threads is busy outside a step. Put slow work into steps, and use agent.sleep for timers"
             )
         self._idle_timer = self._loop.call_later(_LOOK_AGAIN_S, self._begin_suspending)
-        self._on_change()
+        self._offer_place()
 
     async def _suspend(self, request: workflow_pb2.SuspendRunRequest) -> None:
         try:

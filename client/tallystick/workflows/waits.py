@@ -13,20 +13,19 @@ from weakref import WeakKeyDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
-from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Invalid
 from tallystick.leases.lease import ClaimedLease
-from tallystick.runs.identity import NOTE
-from tallystick.runs.notes import ASKED
-from tallystick.runs.outcomes import Call
+from tallystick.runs.identity import NOTE, call_name
+from tallystick.runs.notes import ASKED, WAIT
 from tallystick.runs.questions import Question, Questions, check_answer
+from tallystick.runs.replay import Call
 from tallystick.runs.retry import mark_final
 from tallystick.runs.run import Run
-from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
+from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation
 from tallystick.workflows.code import Code
-from tallystick.workflows.gate import RECEIVE, SLEEP
+from tallystick.workflows.control import RECEIVE, SLEEP
 from tallystick.workflows.store import Duration, WorkflowStore, milliseconds, unix_ms_of
 from tallystick.workflows.suspension import Suspension, Wait
 from tallystick.workflows.tasks import retrieve, suspended
@@ -46,7 +45,6 @@ class Waits:
 
     Attributes:
         unseen: the names of the calls of `receive` that may have taken a message and have not returned it.
-        has_named_questions: the code has asked a question with an id of its own.
     """
 
     def __init__(
@@ -61,8 +59,7 @@ class Waits:
         cancellation: Cancellation,
     ) -> None:
         self.unseen: Final[dict[str, None]] = {}
-        self.has_named_questions = False
-        self._run, self._outcomes, self._stored, self._store, self._people = run, run.outcomes, stored, store, people
+        self._run, self._replay, self._stored, self._store, self._people = run, run.replay, stored, store, people
         self._lease, self._code, self._suspension, self._cancellation = lease, code, suspension, cancellation
         self._spare_receives: WeakKeyDictionary[Scope, list[int]] = WeakKeyDictionary()
 
@@ -81,23 +78,18 @@ class Waits:
         self, label: str, identity: JSON, timeout_s: float | None, look: Callable[[Wait], Awaitable[JSON]]
     ) -> JSON:
         """Return the kept outcome of a wait, or keep that of `look`."""
-        caller = current_caller()
 
-        async def remembered() -> JSON:
-            call = await self._outcomes.recall(Call(caller, label, digest_of([label, caller.scope.inside, identity])))
-            if call.is_kept:
-                return call.result
-            async with self._outcomes.making(call):
-                try:
-                    outcome = await look(await self._wait_of(call, timeout_s))
-                except RunCancelled:  # A cancel reaches the children too, and their end may be the first news of it.
-                    if not self._cancellation.is_delivered and (await self._own_run()).run.cancel:
-                        self._cancellation.request()
-                        await self._cancellation.hold(call)
-                    raise
-                return await self._outcomes.keep(call, outcome)
+        async def make(call: Call) -> JSON:
+            try:
+                outcome = await look(await self._wait_of(call, timeout_s))
+            except RunCancelled:  # A cancel reaches the children too, and their end may be the first news of it.
+                if not self._cancellation.is_delivered and (await self._own_run()).run.cancel:
+                    self._cancellation.request()
+                    await self._cancellation.hold(call)
+                raise
+            return await self._replay.keep(call, outcome)
 
-        return await self._run.on_own_loop(remembered)
+        return await self._run.call(cast("Scope", CURRENT.get()), label, identity, make)
 
     async def waiting(self, wait: Wait, look: Callable[[], Coroutine[object, None, T]] | None = None) -> T | None:
         """Return what `look` returns, or None at the wait's time. The run may be suspended meanwhile.
@@ -134,19 +126,15 @@ class Waits:
         """Take the next message, or return None after the timeout. See `Agent.receive`."""
         if timeout_s is not None:
             timeout_s = milliseconds("timeout_s", timeout_s) / 1000
-        caller = current_caller()
-        scope, digest = caller.scope, digest_of([RECEIVE, caller.scope.inside])
+        scope = cast("Scope", CURRENT.get())
+        digest = digest_of([RECEIVE, scope.inside])
         spare = self._spare_receives.setdefault(scope, [])
         count = spare.pop() if spare else scope.counts.next(digest)
-        name = self._outcomes.name_of(RECEIVE, digest, count)
+        name = call_name(self._run.name, RECEIVE, digest, count)
         self.unseen[name] = None  # The end of the run puts back a message that was taken and never returned.
         try:
-            with outside_runs():
-                call = await self._outcomes.recall(Call(caller, RECEIVE, digest, is_question=True, count=count))
-                message = call.result
-                if not call.is_kept:
-                    async with self._outcomes.making(call):
-                        message = await self._take_message(call, await self._wait_of(call, timeout_s))
+            call = Call(scope.caller(), RECEIVE, digest, is_question=True, count=count)
+            message = await self._replay.call(call, lambda _: self._take_message(call, timeout_s))
         except (asyncio.CancelledError, Cancelled):  # If it has taken a message, the next `receive` gets that.
             spare[:] = sorted([*spare, count], reverse=True)
             raise
@@ -155,21 +143,21 @@ class Waits:
         del self.unseen[name]
         return message
 
-    async def answer(self, call: Call, question: Question, timeout_s: float | None, *, is_poll: bool) -> JSON:
-        """Ask a question unless an earlier execution has, and return its answer.
-
-        Args:
-            is_poll: the code only wanted to look, so the run is suspended at once, and `Agent.run` returns.
-        """
+    async def answer(self, call: Call, question: Question, timeout_s: float | None) -> JSON:
+        """Ask a question unless an earlier execution has, and return its answer."""
+        # The uncaught `TimeoutError` of a poll would fail the run after its `finally` blocks had cleaned up. The run is
+        # suspended at once instead, and `Agent.run` returns.
+        if suspends := call.is_poll and not call.caller.scope.inside and not self._code.may_catch_error():
+            timeout_s = None
         wait = replace(await self._wait_of(call, timeout_s), question=question.id)
-        notes, key = self._outcomes.notes, digest_of([question.id, self._stored.retries])
+        notes, key = self._replay.notes, digest_of([question.id, self._stored.retries])
         if notes.get(ASKED, key) is None:  # Otherwise a question that is missing has been withdrawn.
-            if self.has_named_questions:
+            if self._run.asking.has_own_ids:
                 await self._people.withdraw_of_other_run(question)
             with suppress(TimeoutError):
                 return await self._people.ask(question, 0)
             notes.add(ASKED, key, {})
-        if is_poll:
+        if suspends:
             self._suspension.press()
             if notes.get(ASKED, _poll_key(question.id)) is None:
                 notes.add(ASKED, _poll_key(question.id), {})
@@ -187,15 +175,17 @@ class Waits:
         return await self._store.get(self._stored.agent, self._stored.id, is_brief=True)
 
     async def _wait_of(self, call: Call, timeout_s: float | None) -> Wait:
-        until_unix_ms = self._outcomes.stored_deadline(call)
+        stored = self._replay.notes.get(WAIT, call.key)
+        until_unix_ms = None if stored is None else int(stored.value["until_unix_ms"])
         if until_unix_ms is None and timeout_s is not None:
             until_unix_ms = await self.now_unix_ms() + math.ceil(timeout_s * 1000) if timeout_s > 0 else _OVER
             if until_unix_ms != _OVER:
-                await self._outcomes.store_deadline(call, until_unix_ms)
-        await self._outcomes.notes.write()
+                self._replay.add_note(WAIT, call, until_unix_ms=until_unix_ms)
+        await self._replay.notes.write()
         return Wait(call.name, until_unix_ms, bool(call.caller.scope.inside))
 
-    async def _take_message(self, call: Call, wait: Wait) -> JSON:
+    async def _take_message(self, call: Call, timeout_s: float | None) -> JSON:
+        wait = await self._wait_of(call, timeout_s)
         ref, store = self._store.ref(self._stored.agent), self._store
         request = workflow_pb2.TakeMessageRequest(
             agent=ref, epoch=self._stored.epoch, step=call.name, actor=store.actor
@@ -214,14 +204,9 @@ class Waits:
             text := (await self._lease.send(request, lambda: store.write(lambda stub: stub.TakeMessage, request))).value
         ):
             if wait.until_unix_ms == _OVER or not await self.waiting(replace(wait, wants_message=True), has_message):
-                return await self._outcomes.keep(call, None)
-        self._outcomes.was_kept(call)
+                return await self._replay.keep(call, None)
+        self._replay.was_stored(call)
         return await store.values.restored(text)
-
-
-def current_caller() -> Caller:
-    """Describe the code of a workflow that is making a call."""
-    return cast("Scope", CURRENT.get()).caller(is_thread=caller_thread.get() is not None)
 
 
 def unanswered(question_id: str) -> TimeoutError:

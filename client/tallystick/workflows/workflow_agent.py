@@ -16,7 +16,7 @@ from tallystick.runs.agent_step import Effect
 from tallystick.runs.json_conversion import from_json, to_json
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
-from tallystick.workflows.execution import Execution
+from tallystick.workflows.execution import Execution, execution_of
 
 _WRITES: Final = ("append", "append_many", "record", "update", "checkpoint")
 """These are recorded. Each takes an idempotency key."""
@@ -33,7 +33,7 @@ class WorkflowAgent(Agent):
     """The agent of a run of a workflow."""
 
     async def read(self, **options: Any) -> Snapshot:
-        if (found := self._outside_steps()) is None:
+        if (found := _outside_steps(self)) is None:
             return await super().read(**options)
         execution, scope = found
         snapshot: Snapshot | None = None
@@ -47,7 +47,7 @@ class WorkflowAgent(Agent):
             options["paths"] = list(options["paths"])
         points = {name: options.get(name) for name in ("checkpoint", "seq", "time", "at_turn")}
         identity = repr([*points.values(), options.get("path") or "", options.get("paths")])
-        seq = cast("int", await execution.record(scope, "agent.read", identity, first_read))
+        seq = cast("int", await scope.run.record(scope, "agent.read", identity, first_read))
         execution.has_read(seq)
         if snapshot is None:  # Only the seq is stored.
             with execution.suspension.calling(scope), scope.order.looking():  # Later results wait.
@@ -66,22 +66,23 @@ class WorkflowAgent(Agent):
         return saved
 
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
-        if (found := self._outside_steps()) is None:
+        if (found := _outside_steps(self)) is None:
             return await super().step(name, effect, *args, **options)
         return await found[0].named_step(name, effect, lambda each: Agent.step(self, name, each, *args, **options))
 
-    def _outside_steps(self) -> tuple[Execution, Scope] | None:
-        """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""
-        scope = CURRENT.get()
-        if scope is None or scope.inside or not isinstance(scope.run, Execution):
-            return None
-        return (scope.run, scope) if scope.run.agent == (self.namespace, self.name, self.branch) else None
+
+def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:
+    """Return the execution and its scope, if the caller is the code of this agent's workflow and no step."""
+    scope = CURRENT.get()
+    if scope is None or scope.inside or (execution := execution_of(scope)) is None:
+        return None
+    return (execution, scope) if execution.agent == (agent.namespace, agent.name, agent.branch) else None
 
 
 def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(write)
     async def recorded(agent: WorkflowAgent, /, *args: object, **options: Any) -> object:
-        if (found := agent._outside_steps()) is None:  # noqa: SLF001 - it becomes a method of that class
+        if (found := _outside_steps(agent)) is None:
             return await write(agent, *args, **options)
         if options.get("expected_seq") is not None:
             raise Invalid(
@@ -98,7 +99,7 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         identity = to_json([args, {name: value for name, value in options.items() if name != "timeout_s"}])
         return from_json(
-            _result_type(write), await found[0].record(found[1], f"agent.{write.__name__}", identity, once)
+            _result_type(write), await found[0].run.record(found[1], f"agent.{write.__name__}", identity, once)
         )
 
     return recorded
@@ -112,7 +113,7 @@ def _result_type(method: Callable[..., object]) -> object:
 def _only_in_steps(method: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(method)
     def checked(agent: WorkflowAgent, /, *args: object, **options: object) -> object:
-        if agent._outside_steps() is not None:  # noqa: SLF001 - as above
+        if _outside_steps(agent) is not None:
             raise Invalid(
                 f"a workflow can use agent.{method.__name__}, which agent.history and others use too, only inside a "
                 "step, since a later execution would call it again. Make a nested function that calls it a step"

@@ -10,8 +10,8 @@ import pytest
 import tallystick
 from tallystick import GiveUp, ops, step
 from tallystick.runs.lifecycle import Runs
-from tallystick.runs.outcomes import Outcomes
 from tallystick.runs.questions import question_log
+from tallystick.runs.replay import Replay
 from tallystick.runs.scope import outside_runs
 from tallystick.testing import SimCluster
 
@@ -601,12 +601,12 @@ def test_a_result_that_would_change_is_returned_as_it_is_with_a_warning(world, r
 
 
 def test_a_child_that_finishes_just_as_its_caller_ends_returns_its_result(world, monkeypatch):
-    keep, is_keeping, is_taken = Outcomes.keep, asyncio.Event(), asyncio.Event()
+    keep, is_keeping, is_taken = Replay.keep, asyncio.Event(), asyncio.Event()
 
-    async def keep_late(outcomes, call, result):
+    async def keep_late(replay, call, result):
         is_keeping.set()
         await is_taken.wait()
-        return await keep(outcomes, call, result)
+        return await keep(replay, call, result)
 
     async def child(agent):
         return "done"
@@ -623,7 +623,7 @@ def test_a_child_that_finishes_just_as_its_caller_ends_returns_its_result(world,
                 is_taken.set()
                 world.effects.append(await task)
 
-    monkeypatch.setattr(Outcomes, "keep", keep_late)
+    monkeypatch.setattr(Replay, "keep", keep_late)
     assert world.play(program) == ["ok"]
     assert world.effects == ["done"]
 

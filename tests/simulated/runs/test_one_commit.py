@@ -219,7 +219,7 @@ async def test_no_step_runs_under_a_lease_that_has_run_out(cluster, client, monk
 async def test_a_result_that_a_delayed_write_has_stored_wins(cluster, client):
     @tallystick.step
     async def overtaken():
-        (name,) = tallystick.runs.scope.CURRENT.get().run._log._deferred.unstored
+        (name,) = tallystick.runs.scope.CURRENT.get().run.replay.log._deferred.unstored
         await agent.steps.begin(name)
         await agent.steps.complete(name, 1, "first")
         return "second"

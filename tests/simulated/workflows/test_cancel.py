@@ -79,7 +79,7 @@ async def test_a_parent_that_hears_late_of_its_cancel_ends_as_cancelled_with_its
     cluster, client, monkeypatch, pause_s
 ):
     cancel = Execution.cancel
-    monkeypatch.setattr(Execution, "cancel", lambda self: self.loop.call_later(1, cancel, self))
+    monkeypatch.setattr(Execution, "cancel", lambda self: self.run.loop.call_later(1, cancel, self))
     async with client.worker(delegating, tidying):
         run = await client.agent("a").start(delegating, pause_s)
         await asyncio.sleep(0.5)

@@ -10,7 +10,7 @@ import pytest
 
 import tallystick
 from tallystick import Compacted, Conflict, Invalid, NotFound, Reason, RunCancelled, StaleOwner, WorkersLost, ops
-from tallystick.workflows import gate
+from tallystick.workflows import control
 from tallystick_node.consensus.replica import Replica
 from tallystick_node.core import limits
 from tallystick_node.versions import Since
@@ -446,7 +446,7 @@ async def misusing(agent, how):
 
 @simulated()
 async def test_what_a_later_execution_could_not_repeat_is_refused(cluster, client, monkeypatch):
-    monkeypatch.setattr(gate, "RUN_CALLS", 5)
+    monkeypatch.setattr(control, "RUN_CALLS", 5)
     agent = client.agent("a")
     for how, message in {"expected_seq": "lease", "fork": "inside a step", "result": "JSON", "": "successor"}.items():
         with pytest.raises(tallystick.Refused, match=message):

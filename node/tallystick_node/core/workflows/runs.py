@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from tallystick._model.digests import digest_of
 from tallystick._model.listings import QUESTIONS
+from tallystick._model.question_names import ANSWERED_SEQ, id_prefix, questions_prefix
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, QuotaExceeded, Reason, StaleOwner
 from tallystick_node.core import checks, leases, limits, payloads
 from tallystick_node.core.idempotency import check_erased_key, is_first_attempt, note_attempt
@@ -45,10 +45,6 @@ if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
 
 _TOKEN_CHARS: Final = 16
-_QUESTION_TOKEN_CHARS: Final = 8
-"""The ids of a run's questions begin with this much of its token."""
-_ANSWERED_SEQ: Final = 2
-"""The log of a question has the question, and then the answer."""
 _REFERENCES_SEQ: Final = 2**62
 """A row refers to payloads at this seq of its agent's log, plus its number. No compaction reaches that far."""
 _OF_OUTPUT: Final = 2**61
@@ -382,7 +378,7 @@ def suspend(tables: Tables, command: SuspendRun) -> Applied:
     run = running_run(tables, target, command.number, command.epoch)
     waits = [
         *([Wait(WaitKind.MESSAGE, target.agent)] if command.wants_message else []),
-        *(Wait(WaitKind.QUESTION, _questions_prefix(target.agent) + each) for each in dict.fromkeys(command.questions)),
+        *(Wait(WaitKind.QUESTION, questions_prefix(target.agent) + each) for each in dict.fromkeys(command.questions)),
         *(Wait(WaitKind.RUN, str(each)) for each in dict.fromkeys(command.runs)),
     ]
     seen = set[int]()
@@ -706,7 +702,7 @@ def _is_over(tables: Tables, namespace: str, wait: Wait) -> bool:
         return tables.workflows.first_message(Target(namespace, wait.name)) is not None
     if wait.kind is WaitKind.QUESTION:
         log = tables.log(Target(namespace, wait.name))
-        return log is None or log.seq >= _ANSWERED_SEQ
+        return log is None or log.seq >= ANSWERED_SEQ
     run = tables.workflows.run_numbered(int(wait.name))
     return run is None or run.namespace != namespace or run.status.has_ended
 
@@ -801,14 +797,10 @@ def _withdraw_questions(tables: Tables, run: RunRecord, now: int, waits: Sequenc
     """Delete the run's questions. One with an id of the code's choice is known only while the run waits for it."""
     if not run.started_unix_ms:
         return []
-    prefix = _questions_prefix(run.agent) + run.token[:_QUESTION_TOKEN_CHARS]
+    prefix = questions_prefix(run.agent) + id_prefix(run.token)
     named = [each.name for each in waits if each.kind is WaitKind.QUESTION and not each.name.startswith(prefix)]
     logs = [
         *tables.agent_deletions.matching(run.namespace, prefix, "", "", limits.RUN_CALLS),
         *filter(None, (tables.log(Target(run.namespace, name)) for name in named)),
     ]
     return [event for log in logs for event in remove_agent(tables, DeleteAgent(now, log.target), log)]
-
-
-def _questions_prefix(agent: str) -> str:
-    return f"{QUESTIONS}{digest_of(agent)}/"

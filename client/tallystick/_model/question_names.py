@@ -1,0 +1,28 @@
+"""How questions are named and stored. Clients write them, and nodes rely on this to wake runs and to withdraw them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick._model.listings import QUESTIONS
+
+ANSWERED_SEQ: Final = 2
+"""The log of a question has the question, and then the answer."""
+
+_PART_CHARS: Final = 8
+
+
+def questions_prefix(agent: str) -> str:
+    """Return what precedes the id in the names of the logs that hold an agent's questions."""
+    return f"{QUESTIONS}{digest_of(agent)}/"
+
+
+def id_prefix(token: str) -> str:
+    """Return how the ids of the questions of a workflow's run begin, unless its code chooses them."""
+    return token[:_PART_CHARS]
+
+
+def id_in_workflow(token: str, call: str) -> str:
+    """Return the id of the question whose answer such a run stores under the name `call`."""
+    return id_prefix(token) + digest_of(call)[:_PART_CHARS]

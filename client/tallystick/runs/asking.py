@@ -1,0 +1,89 @@
+"""The questions of a run: their ids, their timeouts, and their stored answers. `questions.py` shows them to people."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Final, TypeAlias
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._model.question_names import id_in_workflow
+from tallystick.errors import Conflict
+from tallystick.runs.identity import ASK, ONCE, call_name
+from tallystick.runs.log import returning
+from tallystick.runs.notes import WAIT
+from tallystick.runs.questions import Question
+from tallystick.runs.replay import Call, Replay
+from tallystick.runs.scope import Caller
+
+WaitForAnswer: TypeAlias = Callable[[Call, Question, float | None], Awaitable[JSON]]
+"""Returns the answer to the question of a call, or raises `TimeoutError` after the given seconds."""
+
+_ID_CHARS: Final = 10
+
+
+class Asking:
+    """Asks people for one execution of a run.
+
+    Args:
+        agent: namespace, name and branch.
+        token: that of a workflow's run; "" for a plain run.
+
+    Attributes:
+        has_asked: this execution may have stored a question.
+        has_own_ids: the code has asked a question with an id of its choice.
+    """
+
+    def __init__(
+        self,
+        agent: tuple[str, str, str],
+        replay: Replay,
+        unix_ms: Callable[[], int],
+        wait: WaitForAnswer,
+        token: str = "",
+    ) -> None:
+        self.has_asked = self.has_own_ids = False
+        self._agent, self._replay, self._unix_ms, self._wait, self._token = agent, replay, unix_ms, wait, token
+
+    async def ask(self, caller: Caller, value: JSON, schema: JSON, timeout_s: float | None, own_id: str | None) -> JSON:
+        """Equal questions are counted, as calls are. After a timeout, the next equal one waits for the same answer."""
+        self.has_own_ids |= own_id is not None
+
+        async def make(call: Call) -> JSON:
+            question = self._question(call.name, value, schema)
+            if own_id is not None:  # It outlives a plain run, but no workflow, where models and loops reuse their ids.
+                question = replace(question, id=own_id, run=question.run if self._token else "")
+            left_s = timeout_s if self._token else await self._time_left_s(call, timeout_s)
+            return await self._replay.keep(call, await self._wait(call, question, left_s))
+
+        digest = digest_of([caller.scope.inside, value, schema, *([] if own_id is None else [own_id])])
+        return await self._replay.call(Call(caller, ASK, digest, is_question=True, is_poll=timeout_s == 0), make)
+
+    async def has_happened(self, call: Call, unknown: Conflict) -> JSON:
+        """Ask whether the effect of a step has happened, once for each attempt whose outcome is unknown."""
+        replay = self._replay
+        name = call_name(replay.run_name, ASK, digest_of([call.name, unknown.metadata.get("attempt", "")]), 1)
+        if (found := await replay.log.find(name)) is not None and found.is_completed:
+            return found.result
+        question = self._question(name, f"Did {call.name.removeprefix(ONCE)} happen? {unknown.message}", None)
+        answer = await self._wait(call, question, None)
+        return await replay.log.step(name, returning(answer), repeats=True, cause=replay.cause)
+
+    def _question(self, name: str, value: JSON, schema: JSON) -> Question:
+        """Return the question whose answer is stored under a name."""
+        _, agent, branch = self._agent
+        self.has_asked = True
+        question_id = id_in_workflow(self._token, name) if self._token else digest_of([agent, branch, name])[:_ID_CHARS]
+        return Question(question_id, agent, branch, self._replay.run_name, value, schema, self._unix_ms())
+
+    async def _time_left_s(self, call: Call, timeout_s: float | None) -> float | None:
+        """Return what is left of a plain run's wait, which may have begun in an earlier execution."""
+        now_ms, wait = self._unix_ms(), self._replay.notes.get(WAIT, call.key)
+        if wait is None and (timeout_s or call.needs_origin):
+            wait = self._replay.add_note(WAIT, call, since_unix_ms=now_ms)
+        await self._replay.notes.write()
+        if wait is None or not timeout_s:
+            return timeout_s
+        waited_s: float = max(0, now_ms - wait.value["since_unix_ms"]) / 1000
+        return max(0.0, timeout_s - waited_s)

@@ -1,0 +1,98 @@
+"""Steps with `once_per`, which happen once in an agent's life, and what follows if their outcome is unknown."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick.errors import Conflict, Invalid, Reason
+from tallystick.runs import pitfalls
+from tallystick.runs.asking import Asking
+from tallystick.runs.log import returning
+from tallystick.runs.replay import Call, Invoke, Replay
+from tallystick.runs.retry import GiveUp
+from tallystick.runs.scope import Caller
+from tallystick.runs.step_function import StepCall, StepFunction, has_other_closure
+
+_UNKNOWN: Final = frozenset({Reason.STEP_AMBIGUOUS, Reason.STEP_FAILED})
+
+
+class OnceSteps:
+    """The calls of such steps in one execution."""
+
+    def __init__(self, replay: Replay, asking: Asking) -> None:
+        self._replay, self._asking = replay, asking
+        self._first_calls: dict[str, tuple[str, StepFunction, object]] = {}
+
+    def describe(self, caller: Caller, call: StepCall) -> Call:
+        """Return the call of a step that happens once, unless it would get the result of another.
+
+        Raises:
+            Invalid: this execution has called it with other arguments, or with other captured values.
+        """
+        name, step, digest = call.once_name(), call.step, call.digest
+        first_digest, first, first_owner = self._first_calls.setdefault(name, (digest, step, call.owner))
+        if first_digest != digest:
+            raise Invalid(
+                f"step {name!r} happens once, but this run has already called it with other arguments. "
+                "If both calls are to happen, add the argument that differs to once_per",
+                metadata={"step": name},
+            )
+        if has_other_closure(first.function, step.function):
+            raise Invalid(
+                f"step {name!r} happens once, but this run has already called another function under that name, which "
+                "has captured other values. Give each its own name, or make those values arguments in once_per",
+                metadata={"step": name},
+            )
+        if first_owner is not call.owner and (
+            fields := pitfalls.differing(pitfalls.plain_fields(first_owner), pitfalls.plain_fields(call.owner))
+        ):
+            pitfalls.object_differs(f"the result of step {step.label}", fields)
+        return Call(caller, step.label, digest_of([name, caller.scope.inside]), name)
+
+    def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
+        """Make a call that has no outcome yet, and store its result."""
+        return (self._make_keyed if step_call.step.takes_key else self._make_unkeyed)(call, step_call, invoke)
+
+    async def _make_keyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
+        """Run a step whose service recognizes its key, so it can be repeated.
+
+        If an earlier run began it with other arguments, these come first: the service may know them. They alternate
+        with the new ones, since it may also have refused them.
+        """
+        variants, earlier = [step_call], call.found.arguments if call.found is not None else None
+        if earlier is not None and digest_of(dict(earlier)) != step_call.digest:
+            variants.insert(0, step_call.with_given(earlier))
+
+        async def attempt(number: int) -> JSON:
+            current = variants[number % len(variants)]
+            try:
+                return await self._replay.attempt(call, current, invoke, keeps_arguments=True)
+            except GiveUp:
+                if current is step_call:
+                    raise
+            variants.remove(current)  # Nothing has happened with the old arguments, and the new ones may be accepted.
+            return await self._replay.attempt(call, step_call, invoke, keeps_arguments=True)
+
+        return await self._replay.with_retries(step_call.step, attempt)
+
+    async def _make_unkeyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
+        """Run a step whose service has no keys. If it may have happened, a person says whether it did."""
+        name = call.name
+        try:
+            return await self._replay.with_retries(
+                step_call.step, lambda number: self._replay.attempt(call, step_call, invoke, repeats=number > 0)
+            )
+        except Conflict as error:
+            if error.reason not in _UNKNOWN or error.metadata.get("step") != name:
+                raise
+            unknown = error
+        if unknown.metadata.get("error_type") == GiveUp.__name__:
+            return await self._replay.with_retries(
+                step_call.step, lambda _: self._replay.attempt(call, step_call, invoke)
+            )
+        if await self._asking.has_happened(call, unknown):
+            return await self._replay.log.step(name, returning(None), repeats=True)
+        return await self._replay.attempt(call, step_call, invoke)

@@ -1,0 +1,418 @@
+"""The replay: every execution of a run gets the same results and failures as the first one, in the same order.
+
+Each call of a run takes the path of `Replay.call`, whether it is a step, a question, a wait or a child run:
+
+1. Identify it. Its name has its function, its arguments and a count, but not its position, so new code finds it too.
+2. Look up what an earlier execution has stored under that name.
+3. If that is a result or a failure, wait until the outcomes that were stored before it have returned, and return it.
+4. Otherwise make the call. A step gets several attempts.
+5. Store the result, or the last attempt's error, before the code sees it.
+
+A call that is cancelled or killed stores no outcome, so the next execution makes it again. A workflow also has to be
+suspended and cancelled, and has output. It adds all that through `Control`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._model.log import Operation
+from tallystick.errors import TallystickError
+from tallystick.leases.pause_gate import PauseGate
+from tallystick.runs import pitfalls
+from tallystick.runs.equal_calls import Origin, Origins
+from tallystick.runs.identity import call_name, call_parts
+from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
+from tallystick.runs.notes import FAILURE, WAIT, Note, Notes
+from tallystick.runs.retry import mark_final
+from tallystick.runs.scope import Caller, Scope, outside_runs
+from tallystick.runs.state import STATE, SpareCopies, StepState
+from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
+from tallystick.runs.stored_errors import rebuilt_error, stored_error
+
+if TYPE_CHECKING:
+    from tallystick.secrets.guard import Guard
+
+Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"
+"""Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """One call in a run. Its caller sets the first group of fields, and the replay fills in the second.
+
+    Attributes:
+        digest: the same for equal calls.
+        name: that of its stored step. The caller sets it only for a step that outlives the run.
+        is_poll: it only looks whether a question has an answer.
+        module, twins: the module of its function, and others that have a function of the same stored name.
+        count: distinguishes it from equal calls.
+        key: that of its notes. Each wait for one question has its own.
+        found, failure: its stored step, and the note of its failure.
+        outcome_seq: where an earlier execution of this run stored its outcome; otherwise 0.
+        began: its mark in the order of its scope.
+        to_forget: the notes of the inner calls whose failure ended its last attempt. They hold until the next attempt
+            begins or its own failure is stored, so that a kill before that doesn't give it another attempt.
+    """
+
+    caller: Caller
+    label: str
+    digest: str
+    name: str = ""
+    is_question: bool = False
+    is_poll: bool = False
+    module: str = ""
+    twins: frozenset[str] = frozenset()
+
+    count: int = 0
+    key: str = ""
+    cause: str = ""
+    found: StoredStep | None = None
+    failure: Note | None = None
+    outcome_seq: int = 0
+    began: int = 0
+    to_forget: list[Note] = field(default_factory=list)
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether a result or a failure is stored for it, so that nothing is left to do."""
+        found = self.found
+        return self.failure is not None or (found is not None and found.is_completed and not found.has_refused_change)
+
+    @property
+    def result(self) -> JSON:
+        """The stored result."""
+        return None if self.found is None else self.found.result
+
+    @property
+    def needs_origin(self) -> bool:
+        """Whether a later execution needs its origin to give equal calls their counts, even if it has no result."""
+        return bool(self.caller.made_for or self.caller.within or self.twins)
+
+
+class Control(Protocol):
+    """What a workflow adds to the path of a call, in the order of that path. `workflows/control.py` implements it."""
+
+    async def call_begins(self, call: Call) -> None:
+        """Count a call, and refuse it if the run is suspended or has made too many."""
+
+    def call_is_identified(self, call: Call) -> None:
+        """Record a call as in progress, so that a cancel can note where it has reached the code."""
+
+    async def admit(self, call: Call) -> None:
+        """Raise the run's cancel if it is due here, or came here earlier. Hold back a new call if the worker stops."""
+
+    async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
+        """Call the function of a step, and store its output before its result."""
+
+    async def call_was_made(self, call: Call, error: BaseException | None) -> None:
+        """Raise `Suspended` in place of an error which says that the store is lost, so that it isn't remembered."""
+
+    def call_ends(self, call: Call, error: BaseException | None) -> None:
+        """Record that the code gets the outcome of a call, or the cancel."""
+
+    def replays_cancel(self, label: str) -> bool:
+        """Return whether a later execution takes the same way after a call of this kind was cancelled."""
+
+
+class Replay:
+    """Finds, makes and stores the calls of one execution of a run.
+
+    Args:
+        run: the first part of the names of its steps.
+        gate: holds back its steps during a pause.
+        guard: that of the client, if it redacts secrets.
+        module: that of the run's function.
+        sleep: waits between two attempts.
+
+    Attributes:
+        control: None for a run that is no workflow.
+    """
+
+    def __init__(
+        self,
+        agent: str,
+        run: str,
+        log: RunLog,
+        gate: PauseGate,
+        rng: Random,
+        guard: Guard | None = None,
+        *,
+        module: str = "",
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self.run_name: Final = run
+        self.log: Final = log
+        self.notes: Final = Notes(run, log)
+        self.origins: Final = Origins(log)
+        self.cause: Final = Origin(run_module=module).cause
+        self.control: Control | None = None
+        self._agent, self._module = agent, module
+        self._gate, self._rng, self._guard, self._sleep = gate, rng, guard, sleep
+        self._completed: dict[str, int] = {}
+        self._spare_copies: SpareCopies = {}
+
+    async def load(self, steps: Sequence[EarlierStep]) -> None:
+        """Learn what earlier executions have stored."""
+        for step in steps:
+            _, digest, count = call_parts(step.name)
+            self.origins.add(digest, count, step.begun_seq)
+            if step.is_completed:
+                self._completed[step.name] = step.ended_seq
+        for note in await self.notes.load(steps):
+            if note.kind in (FAILURE, WAIT):
+                self.origins.add(note.value["digest"], note.value["count"], Origin.of(note.value["origin"]))
+
+    # The path of a call
+
+    async def call(self, call: Call, make: Callable[[Call], Awaitable[JSON]]) -> JSON:
+        """Return the stored result of a call, or raise its stored failure. If it has neither, make it.
+
+        Args:
+            make: makes the call and stores its result, with `attempt`, `store` or `keep`.
+        """
+        with outside_runs():
+            await self.begin(call)
+            if call.has_outcome:
+                return call.result
+            try:
+                result = await make(call)
+            except BaseException as error:
+                await self.end(call, error)
+                raise
+            await self.end(call, None)
+            return result
+
+    async def begin(self, call: Call) -> None:
+        """Take the first three steps. Unless the call then has an outcome, it must be made and passed to `end`."""
+        scope, control = call.caller.scope, self.control
+        try:
+            if control:
+                await control.call_begins(call)
+            scope.failures.call_begins(call.label, call.caller.handling)
+            self.warn_if_past_cancel(scope)
+            with scope.order.looking():
+                await self._identify(call)
+                if control:
+                    control.call_is_identified(call)
+                await self._look_up(call)
+            if control:
+                await control.admit(call)
+            if not call.has_outcome:
+                call.began = scope.order.now()
+                return
+            if not call.caller.is_thread:
+                await scope.order.wait(call.outcome_seq or (call.found.ended_seq if call.found else 0))
+            if call.failure is not None:
+                raise self._raised(call, rebuilt_error(call.failure.value["error"]), call.failure)  # noqa: TRY301
+        except BaseException as error:
+            self._call_ends(call, error)
+            raise
+        self._call_ends(call, None)
+
+    async def end(self, call: Call, error: BaseException | None) -> None:
+        """Store the failure of a call that was really made, and wait until its caller may see how it has ended."""
+        scope = call.caller.scope
+        try:
+            if self.control:
+                await self.control.call_was_made(call, error)
+            if scope.failures.has_ended or scope.run.has_ended:
+                return  # The code has left this call behind.
+            if isinstance(error, Exception):
+                await self._store_failure(call, error)
+            if call.caller.is_thread:
+                return
+            if isinstance(error, Exception | None):
+                await scope.order.after_kept(call.began)
+            elif isinstance(error, asyncio.CancelledError):
+                scope.cancelled = call.label
+        except BaseException as later:
+            error = later
+            raise
+        finally:
+            self._call_ends(call, error)
+
+    def _call_ends(self, call: Call, error: BaseException | None) -> None:
+        if self.control:
+            self.control.call_ends(call, error)
+
+    # Identify it, and look it up
+
+    async def _identify(self, call: Call) -> None:
+        """Equal calls are counted, so each happens. Calls inside a step belong to it, and each attempt counts anew."""
+        caller, scope = call.caller, call.caller.scope
+        count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
+        if not count and (scope.asked_done or call.twins):
+            count = await scope.counts.choose(call.digest, caller.wanted(call.twins), self.origins)
+        call.count = count = count or scope.counts.next(call.digest)
+        if caller.made_for:
+            _check_asked_ahead(call)
+        site = caller.site if caller.made_for or caller.within else ""
+        origin = Origin(caller.made_for, site, call.module, self._module, caller.within)
+        if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
+            self.origins.add(call.digest, count, origin)
+        wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
+        call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
+        call.key, call.cause = digest_of([call.digest, count, wait]), origin.cause
+
+    async def _look_up(self, call: Call) -> None:
+        if outer := call.caller.scope.inside:
+            await self.log.store_begin(outer)
+        call.failure = self.notes.get(FAILURE, call.key)
+        if call.failure is not None:
+            call.outcome_seq = call.failure.seq
+        elif call.name in self._completed or not call.name.startswith(self.run_name):
+            call.found, call.outcome_seq = await self.log.find(call.name), self._completed.get(call.name, 0)
+
+    # Make it, and store its outcome
+
+    async def with_retries(self, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
+        """Return the result of the first attempt (0, 1, ...) that succeeds, or raise the error of the last one."""
+        for number in itertools.count(1):
+            try:
+                return await attempt(number - 1)
+            except Exception as error:
+                pause_s = step.retry.pause_s(error, number, self._rng)
+                if pause_s is None:
+                    raise
+                text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
+                kind = type(error).__name__
+                logger.warning(text, step.label, self._agent, kind, number, step.retry.attempts, pause_s)
+            await self._sleep(pause_s)
+        raise AssertionError("the last attempt returns or raises")
+
+    async def attempt(
+        self, call: Call, step_call: StepCall, invoke: Invoke, *, repeats: bool = True, keeps_arguments: bool = False
+    ) -> JSON:
+        """Call the function of a step once, and store its result together with its changes of the state.
+
+        Args:
+            repeats: False raises `Conflict` if an earlier attempt may have had its effect.
+            keeps_arguments: store the arguments first, so that a later run can repeat the call with them.
+        """
+        scope, step = call.caller.scope, step_call.step
+        has_state = step.takes_state
+        changes: list[Operation] | None = None
+
+        async def effect(effect_key: str) -> JSON:
+            nonlocal changes
+            filled: dict[str, object] = {EFFECT_KEY: effect_key} if step.takes_key else {}
+            if has_state:
+                state = StepState(await self.log.state(), step.types, self._spare_copies)
+                filled[STATE] = state.value
+            inner = Scope(scope.run, call.name, has_state=has_state or scope.has_state)
+            result = await self._call_function(call, inner, lambda: invoke(step_call, inner, filled))
+            if has_state:
+                changes = state.operations(self._guard)
+            return result
+
+        # A running step may be waiting for this one, or for the state that it has locked.
+        async with self._gate.step(may_join=bool(scope.inside) or has_state):
+            scope.run.check_running()
+            await self.notes.forget(call.to_forget)
+            call.to_forget.clear()
+            await self.notes.write()
+            return await self.log.step(
+                call.name,
+                effect,
+                repeats=repeats,
+                arguments=step_call.given if keeps_arguments else None,
+                change=(lambda: changes) if has_state else None,
+                cause="" if step.once_per else call.cause,
+                # The answer to a begin has the key, and shows whether the state in memory is still the newest.
+                may_defer=not (step.once_per or step.takes_key or has_state or call.needs_origin),
+                shown=step_call.given,
+            )
+
+    async def _call_function(self, call: Call, inner: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
+        try:
+            result = await (self.control.attempt(call, inner, function) if self.control else function())
+        except Exception as error:
+            call.to_forget = self.to_try_again(inner, error)
+            raise
+        self.warn_if_past_cancel(inner)
+        return result
+
+    async def store(self, call: Call, effect: Effect, *, may_defer: bool = False) -> JSON:
+        """Run an effect that is safe to repeat with its key, such as a write, and store its result."""
+        await self.notes.write()
+        stored = await self.log.step(call.name, effect, repeats=True, cause=call.cause, may_defer=may_defer)
+        self.was_stored(call)
+        return stored
+
+    async def keep(self, call: Call, result: JSON) -> JSON:
+        """Store a result that is already known, such as an answer, and return it as it is stored."""
+        return await self.store(call, returning(result), may_defer=True)
+
+    def was_stored(self, call: Call) -> None:
+        """Record that the result of a call is stored. The next attempt at an outer step looks for it."""
+        self._completed[call.name] = 0
+
+    def add_note(self, kind: str, call: Call, **value: JSON) -> Note:
+        """Make a note about a call. It is stored before the next call is made."""
+        about = {"digest": call.digest, "count": call.count, "origin": call.cause}
+        return self.notes.add(kind, call.key, about | value, self.cause)
+
+    # Failures and cancels
+
+    async def _store_failure(self, call: Call, error: Exception) -> None:
+        value: dict[str, JSON] = {"step": call.label, "error": stored_error(error)}
+        if names := self.notes.drop(call.to_forget):
+            value["names"] = list(names)
+        self._raised(call, error, self.add_note(FAILURE, call, **value))
+        # These two usually end the execution, so they are stored only if the code goes on to another call.
+        if not (call.is_poll or isinstance(error, TallystickError)):
+            with suppress(TallystickError):  # The note stays unwritten, and no call begins before it is stored.
+                await self.notes.write()
+
+    def _raised(self, call: Call, error: Exception, failure: Note) -> Exception:
+        """Record that the code gets the failure of a call, and return its error."""
+        scope, wait = call.caller.scope, self.notes.get(WAIT, call.key)
+        is_waiting = call.is_question and isinstance(error, TimeoutError)
+        if is_waiting:
+            scope.open_questions[call.digest, call.caller.made_for] = call.count
+        mark_final(error)
+        scope.failures.add(error, [failure, *call.to_forget, *([] if wait is None else [wait])], is_waiting=is_waiting)
+        return error
+
+    def to_try_again(self, scope: Scope, error: BaseException) -> list[Note]:
+        """Return the notes to forget after an error has ended an execution or an attempt. `failures.py` says which."""
+        failures = scope.failures
+        failures.has_ended = True
+        forgotten = failures.forgotten_by(error)
+        if failures.is_of_calls(error):
+            mark_final(error)  # It may be a copy of the one that was marked.
+        elif forgotten and not scope.inside:
+            text = "the run of agent %s ended with its own %s, so its next execution tries its %d failed calls again"
+            logger.warning(text, self._agent, type(error).__name__, len(forgotten))
+        if cleanup := failures.cleanup_while_waiting(error):
+            pitfalls.cleaned_up_while_waiting(cleanup)
+        return [note for failure in forgotten for note in failure.notes]
+
+    def warn_if_past_cancel(self, scope: Scope) -> None:
+        """Warn if the code continues after it has cancelled one of its calls, since a run does not remember that."""
+        if scope.cancelled and self.control and self.control.replays_cancel(scope.cancelled):
+            scope.cancelled = ""
+        if scope.cancelled and not ((task := asyncio.current_task()) and task.cancelling()):
+            pitfalls.call_was_cancelled(scope.cancelled)
+            scope.cancelled = ""
+
+
+def _check_asked_ahead(call: Call) -> None:
+    """Warn about equal calls in a loop over a list that was filtered by `done()`: nothing says whose each one is."""
+    scope, made_for = call.caller.scope, call.caller.made_for
+    if call.name and (step := digest_of(call.name)) != made_for and step in scope.asked_done:
+        scope.asked_ahead = made_for
+    elif call.count > 1 and scope.asked_ahead == made_for:
+        pitfalls.asked_done_ahead(call.label)
