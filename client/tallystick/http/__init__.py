@@ -41,6 +41,6 @@ def create_app(client: Client, *, allow: Allow) -> FastAPI:
     if importlib.util.find_spec("fastapi") is None:
         raise ImportError(f"tallystick.http needs the extra [http]. To install it, {install_advice('http')}.")
     from tallystick.http.app import application
-    from tallystick.http.gates import HostGate
+    from tallystick.http.auth import ApplicationAuth
 
-    return application(HostGate(client, allow))
+    return application(ApplicationAuth(client, allow))

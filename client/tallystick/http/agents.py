@@ -14,8 +14,8 @@ from tallystick._model.log import MAIN, Mutation, Operation, Revision
 from tallystick.errors import Invalid
 from tallystick.http import models
 from tallystick.http.answers import answer, page
+from tallystick.http.auth import admit
 from tallystick.http.event_stream import STREAM_ROUTE, EventStream
-from tallystick.http.gates import admit
 from tallystick.http.need import Need
 from tallystick.http.requests import (
     Branch,

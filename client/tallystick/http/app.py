@@ -1,4 +1,4 @@
-"""Puts the routes, the gate and the answers to errors together."""
+"""Puts the routes, the authorization and the answers to errors together."""
 
 from __future__ import annotations
 
@@ -21,43 +21,43 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from tallystick._version import __version__
 from tallystick.http import agents, limits, models, problems, runs
 from tallystick.http.answers import HEADERS
-from tallystick.http.gates import BearerGate, Gate
+from tallystick.http.auth import Auth, BearerAuth
 from tallystick.http.requests import keep_slashes_in_names
 
 _STREAM_PATH: Final = re.compile(r"/v1/(?:events|agents/[^/]+/runs/[^/]+/output)")
 _BEARER_ROUTES: Final = APIRouter()
 
 
-def application(gate: Gate) -> FastAPI:
-    """Return the API behind a gate."""
+def application(auth: Auth) -> FastAPI:
+    """Return the API, whose requests `auth` admits."""
     app = FastAPI(docs_url=None, redoc_url=None, redirect_slashes=False, generate_unique_id_function=lambda r: r.name)
-    app.state.gate = gate
-    for router in (agents.router, runs.router, *([_BEARER_ROUTES] if isinstance(gate, BearerGate) else [])):
+    app.state.auth = auth
+    for router in (agents.router, runs.router, *([_BEARER_ROUTES] if isinstance(auth, BearerAuth) else [])):
         app.include_router(router)
     for kind in problems.HANDLED:
         app.add_exception_handler(kind, _answer_error)
-    app.add_middleware(_Entrance, gate=gate)
-    if isinstance(gate, BearerGate) and gate.origins:
+    app.add_middleware(_Entrance, auth=auth)
+    if isinstance(auth, BearerAuth) and auth.origins:
         app.add_middleware(
             CORSMiddleware,
-            allow_origins=list(gate.origins),
+            allow_origins=list(auth.origins),
             allow_credentials=True,
             allow_methods=["GET", "POST", "DELETE"],
             allow_headers=["Authorization", "Idempotency-Key", "If-Match", "Last-Event-ID"],
             expose_headers=["ETag", "Location", "Retry-After"],
         )
-    app.openapi = cache(lambda: _document(app, needs_token=isinstance(gate, BearerGate)))  # type: ignore[method-assign]
+    app.openapi = cache(lambda: _document(app, needs_token=isinstance(auth, BearerAuth)))  # type: ignore[method-assign]
     return app
 
 
 @_BEARER_ROUTES.post("/v1/session", status_code=204)
 async def open_session(request: Request) -> Response:
     """Set a cookie that opens the event streams, since `EventSource` can't send the token. It opens nothing else."""
-    gate: BearerGate = request.app.state.gate
+    auth: BearerAuth = request.app.state.auth
     response = Response(status_code=204, headers=HEADERS)
     is_secure = "https" in (request.url.scheme, request.headers.get("origin", "").partition(":")[0])
     response.set_cookie(
-        gate.cookie_name(request), gate.cookie_for(request), secure=is_secure, httponly=True, samesite="strict"
+        auth.cookie_name(request), auth.cookie_for(request), secure=is_secure, httponly=True, samesite="strict"
     )
     return response
 
@@ -66,7 +66,7 @@ async def open_session(request: Request) -> Response:
 async def close_session(request: Request) -> Response:
     """Remove that cookie from the browser."""
     response = Response(status_code=204, headers=HEADERS)
-    response.delete_cookie(request.app.state.gate.cookie_name(request))
+    response.delete_cookie(request.app.state.auth.cookie_name(request))
     return response
 
 
@@ -91,8 +91,8 @@ def _path_of(scope: Scope) -> str:
 class _Entrance:
     """Gives each request the store of its caller, and counts those that stay open."""
 
-    def __init__(self, app: ASGIApp, gate: Gate) -> None:
-        self._app, self._gate = app, gate
+    def __init__(self, app: ASGIApp, auth: Auth) -> None:
+        self._app, self._auth = app, auth
         self._open_streams = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -106,7 +106,7 @@ class _Entrance:
         with ExitStack() as stack:
             try:
                 scope["tallystick.store"] = stack.enter_context(
-                    self._gate.enter(Request(scope), takes_cookie=is_stream)
+                    self._auth.enter(Request(scope), takes_cookie=is_stream)
                 )
                 if stays_open:
                     stack.enter_context(self._counted())

@@ -49,8 +49,8 @@ CATCH_UPS: Final = 32
 FOLLOWED_RUNS: Final = 256
 """Output streams and waits that follow a run on a node at once. If there are more, they take turns."""
 
-TURN_S: Final = 2.0
-"""Length of such a turn while others are waiting."""
+TIME_SLICE_S: Final = 2.0
+"""Time for which each of them follows its run while others are waiting."""
 
 FORWARDED_TOKENS: Final = 256
 """Clients that `--forward-tokens` keeps, one for each token. While all are in use, other tokens get 503."""

@@ -23,7 +23,7 @@ from starlette.types import Scope
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, Reason
 from tallystick.http import limits
-from tallystick.http.gates import admit_early
+from tallystick.http.auth import admit_early
 from tallystick.http.need import Action, Need
 from tallystick.json_text import from_text
 

@@ -16,8 +16,8 @@ from tallystick._rpc.cancellation import cancel_all
 from tallystick.errors import Invalid
 from tallystick.http import limits, models
 from tallystick.http.answers import HEADERS, answer, encoded, page
+from tallystick.http.auth import admit
 from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, Put, frame, until_disconnected
-from tallystick.http.gates import admit
 from tallystick.http.need import Need
 from tallystick.http.requests import (
     Cursor,
@@ -30,7 +30,7 @@ from tallystick.http.requests import (
     number_in,
     time_in,
 )
-from tallystick.http.turns import Turns
+from tallystick.http.time_slices import TimeSlicer
 from tallystick.runs.questions import Question
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.values import RunStatus
@@ -181,15 +181,15 @@ def _cursor_of(question: Question) -> str:
 
 
 class _Output:
-    """The output of a run for one reader. It keeps the reader's place between its turns on a node."""
+    """The output of a run for one reader. It keeps the reader's place between its time slices on a node."""
 
     def __init__(self, run: RunHandle[Any], after: str) -> None:
         self._run, self._after = run, number_in(after, "after")
 
-    async def follow(self, turns: Turns, put: Put) -> None:
+    async def follow(self, slicer: TimeSlicer, put: Put) -> None:
         if not (await self._run.status()).has_ended:  # Otherwise the first frame waits, since the output may be gone.
             await put(frame(self._after))
-        await turns.run(partial(self._read, put))
+        await slicer.run(partial(self._read, put))
 
     async def _read(self, put: Put) -> None:
         async with aclosing(self._run.output(after=self._after)) as events:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import aclosing
 from typing import Any
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
-from tallystick.http.turns import Turns
+from tallystick.http.time_slices import TimeSlicer
 from tallystick.http.watches import Watches
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.handle import RunHandle
@@ -24,9 +25,9 @@ class Store:
         followed_runs: shared by all clients of a process, since they take the places of the same nodes.
     """
 
-    def __init__(self, client: Client, followed_runs: Turns | None = None) -> None:
+    def __init__(self, client: Client, followed_runs: TimeSlicer | None = None) -> None:
         self.client = client
-        self.followed_runs = followed_runs or Turns(limits.FOLLOWED_RUNS, limits.TURN_S)
+        self.followed_runs = followed_runs or TimeSlicer(limits.FOLLOWED_RUNS, limits.TIME_SLICE_S)
         calls, actor, self._questions = client._calls, client._workflows.actor, client._questions  # noqa: SLF001
         self._workflows = WorkflowStore(calls, client.namespace, actor, has_secrets=False)
         self.watches = Watches(calls, client.namespace)
@@ -52,10 +53,13 @@ class Store:
         page = await self._workflows.read(lambda stub: stub.ListRuns, request)
         return [run_info(run, page.now_unix_ms, is_paused=page.is_paused) for run in page.runs], page.next_below
 
-    @staticmethod
-    async def until_ended(run: RunHandle[Any]) -> None:
+    async def until_ended(self, run: RunHandle[Any]) -> None:
         """Wait for the end of a run. Unlike `result`, this does not raise the run's own error."""
-        await run._ended()  # noqa: SLF001
+        request = workflow_pb2.FollowRunRequest(agent=self._workflows.ref(run.agent), id=run.id)
+        following = self._workflows.follow(lambda stub: stub.FollowRun, request, workflow_pb2.FollowRunResponse)
+        async with aclosing(following) as responses:
+            while not (await anext(responses)).is_last:
+                pass
 
     async def answer(self, agent: str, question: str, value: JSON, cause: str, key: str | None) -> None:
         """Answer a question with a key that the caller has chosen, or with the one that `Undecided` has named."""

@@ -22,7 +22,7 @@ from tallystick.errors import Compacted, TallystickError
 from tallystick.http import limits
 from tallystick.http.answers import encoded
 from tallystick.http.event_stream import Put, frame
-from tallystick.http.turns import Turns
+from tallystick.http.time_slices import TimeSlicer
 from tallystick.v1 import state_pb2
 
 
@@ -32,7 +32,7 @@ class Watches:
     def __init__(self, calls: Calls, namespace: str) -> None:
         self._calls, self._namespace = calls, namespace
         self._shared: dict[str, _SharedWatch] = {}
-        self._catch_ups = Turns(limits.CATCH_UPS, limits.START_S)
+        self._catch_ups = TimeSlicer(limits.CATCH_UPS, limits.START_S)
 
     async def follow(self, agent: str, prefix: str, after: Revision | None, put: Put) -> None:
         """Put each event of an agent, or of those with a prefix, that follows a revision, until there is an error."""

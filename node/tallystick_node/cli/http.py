@@ -25,7 +25,7 @@ from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.host.system import raise_open_files_limit
 
 if TYPE_CHECKING:
-    from tallystick.http.gates import BearerGate
+    from tallystick.http.auth import BearerAuth
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _SECRET: Final = re.compile(r"[!-~]{16,1024}")
@@ -90,7 +90,7 @@ def http(
     """
     if not all(importlib.util.find_spec(name) for name in ("fastapi", "uvicorn")):
         raise CliError("`http` needs the extra [http]", ExitCode.REFUSED, f"To install it, {install_advice('http')}.")
-    from tallystick.http.gates import SecretGate, TokenGate
+    from tallystick.http.auth import ForwardedTokenAuth, SecretAuth
 
     if forward_tokens:
         _check_forwarding(connection, secret_file)
@@ -103,16 +103,16 @@ def http(
         shown = f"[{address}]" if ":" in address else address
         hosts = None if allow_remote and not names else _hosts((shown, "localhost", *names), port)
         lines = [f"The API is at {'https' if https_cert else 'http'}://{shown}:{port}"]
-        gate: BearerGate
+        auth: BearerAuth
         if forward_tokens:
-            gate = TokenGate(lambda token: _connect(connection, actor, token), hosts, origins)
+            auth = ForwardedTokenAuth(lambda token: _connect(connection, actor, token), hosts, origins)
         else:
-            gate = SecretGate(_connect(connection, actor, connection.token_file), secret, hosts, origins)
+            auth = SecretAuth(_connect(connection, actor, connection.token_file), secret, hosts, origins)
             lines += [] if secret_file else [f"Send this header with each request: Authorization: Bearer {secret}"]
         if allow_remote and https_cert is None:
             click.echo("warning: tokens arrive unencrypted; use --https-cert, or a proxy with HTTPS", err=True)
         click.echo("\n".join(lines))  # Connections wait in the socket's queue until the server has started.
-        _serve(gate, listener, https_cert, https_key)
+        _serve(auth, listener, https_cert, https_key)
 
 
 for _option in http.params:
@@ -120,7 +120,7 @@ for _option in http.params:
         _option.hidden = True  # it prints only the address
 
 
-def _serve(gate: BearerGate, listener: socket.socket, cert: Path | None, key: Path | None) -> None:
+def _serve(auth: BearerAuth, listener: socket.socket, cert: Path | None, key: Path | None) -> None:
     import uvicorn
     import uvloop
 
@@ -128,7 +128,7 @@ def _serve(gate: BearerGate, listener: socket.socket, cert: Path | None, key: Pa
 
     # The log has no addresses, since those name agents.
     config = uvicorn.Config(
-        application(gate),
+        application(auth),
         log_level="error",
         access_log=False,
         proxy_headers=False,
@@ -155,7 +155,7 @@ def _serve(gate: BearerGate, listener: socket.socket, cert: Path | None, key: Pa
             await server.serve([listener])
         finally:
             closing.cancel()
-            await gate.close()
+            await auth.close()
 
     with stopped_by_signals(server):
         uvloop.run(serve())

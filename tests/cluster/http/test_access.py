@@ -13,7 +13,7 @@ import tallystick.sync
 from tallystick import TLS, ops
 from tallystick.http import Need, create_app, limits
 from tallystick.http.app import application
-from tallystick.http.gates import TokenGate
+from tallystick.http.auth import ForwardedTokenAuth
 from tests.cluster.harness.access import AccessCluster, grant, make_certs
 from tests.cluster.harness.tokens import entries, new_token
 from tests.support.http_api import HttpCommand, events, http_client, refusal, served
@@ -171,13 +171,13 @@ async def test_forwarded_tokens_have_the_rights_that_the_nodes_give_them(tmp_pat
 
         monkeypatch.setattr(limits, "FORWARDED_TOKENS", 1)
         opened = []
-        gate = TokenGate(
+        auth = ForwardedTokenAuth(
             lambda token: opened.append(tallystick.connect(endpoint, tls=TLS(ca=ca), token=token)) or opened[-1],
             None,
             (),
         )
         async with (
-            served(application(gate)) as url,
+            served(application(auth)) as url,
             http_client(url, headers={"Authorization": f"Bearer {bob.text}"}) as http,
         ):
             other = {"Authorization": f"Bearer {ann.text}"}
@@ -189,4 +189,4 @@ async def test_forwarded_tokens_have_the_rights_that_the_nodes_give_them(tmp_pat
                 assert refusal(await http.get("/v1/agents", headers=other)) == (503, "OVERLOADED")
             await until(is_admitted, "the stream has given up its client")
             await until(lambda: opened[0]._calls.closed, "that client is closed")
-        await gate.close()
+        await auth.close()

@@ -99,7 +99,7 @@ async def test_output_is_resumed_and_then_ends_for_good(http, client):
 @pytest.fixture
 def few_places(monkeypatch):
     monkeypatch.setattr(limits, "FOLLOWED_RUNS", 2)
-    monkeypatch.setattr(limits, "TURN_S", 0.05)
+    monkeypatch.setattr(limits, "TIME_SLICE_S", 0.05)
 
 
 async def test_more_readers_than_places_take_turns(few_places, http, client):

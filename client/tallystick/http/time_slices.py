@@ -9,16 +9,16 @@ from typing import Any
 from tallystick._rpc.cancellation import cancel_and_wait
 
 
-class Turns:
-    """Lets `places` tasks work at once. While others are waiting, each gives up its place after `turn_s` seconds."""
+class TimeSlicer:
+    """Lets `places` tasks work at once. While others are waiting, each gives up its place after `slice_s` seconds."""
 
-    def __init__(self, places: int, turn_s: float) -> None:
+    def __init__(self, places: int, slice_s: float) -> None:
         self._free = asyncio.Semaphore(places)
-        self._turn_s = turn_s
+        self._slice_s = slice_s
         self._waiting = 0
 
     async def run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Call `work` until it returns. It is cancelled at the end of a turn, so it must keep its progress."""
+        """Call `work` until it returns. It is cancelled at the end of a slice, so it must keep its progress."""
         while True:
             self._waiting += 1
             try:
@@ -28,7 +28,7 @@ class Turns:
             task = asyncio.create_task(work())
             task.add_done_callback(lambda _: self._free.release())
             try:
-                while not (await asyncio.wait((task,), timeout=self._turn_s))[0] and not self._waiting:
+                while not (await asyncio.wait((task,), timeout=self._slice_s))[0] and not self._waiting:
                     pass
             finally:
                 await cancel_and_wait(task)

@@ -18,14 +18,14 @@ from tallystick._client import Client
 from tallystick.http import limits
 from tallystick.http.need import Allow, Need
 from tallystick.http.store import Store
-from tallystick.http.turns import Turns
+from tallystick.http.time_slices import TimeSlicer
 
 COOKIE: Final = "tallystick"
 
 _ADMITTED: Final = "tallystick.admitted"
 
 
-class Gate:
+class Auth:
     """Decides for each request which client serves it, and what it may touch."""
 
     def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:
@@ -39,7 +39,7 @@ class Gate:
         """Close the clients that it has opened."""
 
 
-class HostGate(Gate):
+class ApplicationAuth(Auth):
     """Serves all requests with the client of the application that has mounted the API, if its function allows them."""
 
     def __init__(self, client: Client, allow: Allow) -> None:
@@ -61,8 +61,8 @@ class HostGate(Gate):
             raise HTTPException(403, f"the application does not allow this request{hint}")
 
 
-class BearerGate(Gate):
-    """The gate of a server that stands alone: it checks `Host` and `Origin`, and needs a bearer token.
+class BearerAuth(Auth):
+    """For a server that stands alone: it checks `Host` and `Origin`, and needs a bearer token.
 
     Args:
         hosts: the values that `Host` may have, in lower case; None admits any.
@@ -95,7 +95,7 @@ class BearerGate(Gate):
         return token.strip()
 
 
-class SecretGate(BearerGate):
+class SecretAuth(BearerAuth):
     """Serves those who know a secret, with the server's own client."""
 
     def __init__(self, client: Client, secret: str, hosts: Collection[str] | None, origins: Collection[str]) -> None:
@@ -121,7 +121,7 @@ class SecretGate(BearerGate):
         await self._store.client.close()
 
 
-class TokenGate(BearerGate):
+class ForwardedTokenAuth(BearerAuth):
     """Serves each caller with a client that has the caller's token, so the nodes decide and audit."""
 
     def __init__(
@@ -131,7 +131,7 @@ class TokenGate(BearerGate):
         self._connect = connect
         self._stores: dict[str, Store] = {}  # by token; the one that was used last comes last
         self._users: Counter[str] = Counter()
-        self._followed_runs = Turns(limits.FOLLOWED_RUNS, limits.TURN_S)
+        self._followed_runs = TimeSlicer(limits.FOLLOWED_RUNS, limits.TIME_SLICE_S)
         self._closing: set[asyncio.Task[None]] = set()
 
     @contextmanager
@@ -174,14 +174,14 @@ class TokenGate(BearerGate):
 
 async def admit(request: Request, need: Need) -> Store:
     """Return the store of a request that may do what it needs. Every route gets its store only from here."""
-    gate: Gate = request.app.state.gate
+    auth: Auth = request.app.state.auth
     if request.scope.pop(_ADMITTED, None) != need:
-        await gate.check(request, need)
+        await auth.check(request, need)
     return _store_of(request)
 
 
 async def admit_early(request: Request, need: Need) -> None:
-    """Admit a request before its body is validated. If its route then needs the same, the gate isn't asked again."""
+    """Admit a request before its body is validated. If its route then needs the same, it is not checked again."""
     await admit(request, need)
     request.scope[_ADMITTED] = need
 
