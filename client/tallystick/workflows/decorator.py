@@ -26,12 +26,16 @@ class Workflow(Generic[ResultT]):
 
     Attributes:
         name: the name under which its runs are stored.
+        strict: the option of `tallystick.workflow` with this name.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str | None, max_recoveries: int) -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str | None, max_recoveries: int, strict: bool = False
+    ) -> None:
         self.function: Final = function
         self.name: Final[str] = name if name is not None else getattr(function, "__name__", "")
         self.max_recoveries: Final = max_recoveries
+        self.strict: Final = strict
         self.is_async: Final = is_async(function)
         self.types: Final = Types(function)
         self._signature = signature(function)
@@ -99,12 +103,17 @@ def workflow(function: Callable[..., ResultT], /) -> Workflow[ResultT]: ...
 
 @overload
 def workflow(
-    *, name: str | None = None, max_recoveries: int = MAX_RECOVERIES
+    *, name: str | None = None, max_recoveries: int = MAX_RECOVERIES, strict: bool = False
 ) -> Callable[[Callable[..., Any]], Workflow[Any]]: ...
 
 
 def workflow(
-    function: Callable[..., Any] | None = None, /, *, name: str | None = None, max_recoveries: int = MAX_RECOVERIES
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    max_recoveries: int = MAX_RECOVERIES,
+    strict: bool = False,
 ) -> Any:
     """Make a function a workflow, whose runs are stored so that any worker can execute and continue them.
 
@@ -122,14 +131,16 @@ def workflow(
     Args:
         name: The name under which runs are stored and workers find the function. The default is the function's name.
         max_recoveries: A run fails with `WorkersLost` if it loses more workers than this without completing a step.
+        strict: If true, a run with an argument that doesn't fit its annotation fails before its code begins. By
+            default, the function gets that argument as JSON, with a warning.
 
     Raises:
         Invalid: The function is a method, a generator or a nested function that has captured values, or it has a
             parameter named `id`, `at`, `timeout` or `if_busy`, which are the options of `Agent.start`.
     """
     if function is None:
-        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries)
-    return Workflow(function, name, max_recoveries)
+        return functools.partial(Workflow, name=name, max_recoveries=max_recoveries, strict=strict)
+    return Workflow(function, name, max_recoveries, strict)
 
 
 def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapping[str, object]) -> tuple[str, JSON]:

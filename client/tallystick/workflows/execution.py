@@ -93,6 +93,7 @@ class Execution:
         self.number: Final = stored.number
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
+        self.is_strict: Final = workflow.strict
         self.is_end_stored = False
         self._calls: Calls = self.store.calls
         self._agent_log = AgentLog(agent)
