@@ -23,8 +23,10 @@ from tallystick._util.printable import one_line
 from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S
 from tallystick_node.cli.connection import Connection, connection_options, upcasters_option
+from tallystick_node.cli.errors import CliError
 from tallystick_node.cli.output import write_json
 from tallystick_node.cli.python_objects import load_workflows
+from tallystick_node.cli.reload import Reloader
 from tallystick_node.runtime.logs import JsonFormatter, TextFormatter
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
@@ -68,6 +70,7 @@ class _Started(NamedTuple):
     "--actor", default="worker", show_default=True, envvar="TALLYSTICK_ACTOR", help="Name of the author of writes."
 )
 @click.option("--previews", is_flag=True, help="Store a short form of each step's arguments, for the console.")
+@click.option("--reload", is_flag=True, help="Restart when a Python file below this folder changes. For development.")
 @connection_options
 @upcasters_option
 def work(
@@ -80,6 +83,7 @@ def work(
     actor: str,
     *,
     previews: bool,
+    reload: bool,
 ) -> None:
     """Execute the runs of workflows until SIGTERM or Ctrl-C.
 
@@ -94,15 +98,29 @@ def work(
       tallystick work app.flows
       tallystick work app/flows.py --endpoints ./agents
     """
-    workflows = load_workflows(modules)
+    reloader = Reloader(modules) if reload else None
+    workflows = _load(modules, reloader)
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter() if connection.as_json else TextFormatter())
     logging.basicConfig(handlers=[handler])  # This does nothing if one of the modules has set up logging.
     options = _Options(concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
-    asyncio.run(_work(replace(connection, previews=previews), workflows, actor, options))
+    asyncio.run(_work(replace(connection, previews=previews), workflows, actor, options, reloader))
 
 
-async def _work(connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options) -> None:
+def _load(modules: Sequence[str], reloader: Reloader | None) -> list[Workflow[Any]]:
+    try:
+        return load_workflows(modules)
+    except (click.BadParameter, CliError) as error:
+        if reloader is None:
+            raise
+        click.echo(f"Error: {error}\nThe worker waits for a change of the code.", err=True)
+        asyncio.run(reloader.changed())
+        reloader.restart()
+
+
+async def _work(
+    connection: Connection, workflows: Sequence[Workflow[Any]], actor: str, options: _Options, reloader: Reloader | None
+) -> None:
     stopping, workers, threads = asyncio.Event(), list[_Started](), threading.enumerate()
     async with AsyncExitStack() as stack:
         for start, is_async in ((_start_plain, False), (_start_async, True)):
@@ -114,12 +132,15 @@ async def _work(connection: Connection, workflows: Sequence[Workflow[Any]], acto
             _say_started(connection, worker)
         ends = [asyncio.ensure_future(worker.wait()) for worker in workers]
         signalled = asyncio.create_task(stopping.wait())
-        await asyncio.wait([signalled, *ends], return_when=asyncio.FIRST_COMPLETED)
+        changes = [asyncio.create_task(reloader.changed())] if reloader else []
+        await asyncio.wait([signalled, *ends, *changes], return_when=asyncio.FIRST_COMPLETED)
         if not signalled.cancel():
             with suppress(OSError):  # Ctrl-C also ends a program that reads the output.
                 click.echo("Finishing the steps in progress. A second signal ends the worker at once.", err=True)
         await asyncio.gather(*(worker.stop() for worker in workers))
         await asyncio.gather(*ends)  # This raises the error of a worker that has stopped by itself.
+    if reloader and not stopping.is_set():
+        reloader.restart()
     if _has_busy_pool(threads):
         await asyncio.sleep(_THREADS_END_S)
         if _has_busy_pool(threads):  # Python would wait for it, though its run has been handed back.

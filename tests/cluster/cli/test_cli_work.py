@@ -154,3 +154,19 @@ def test_a_restored_store_holds_its_runs_until_they_are_resumed(folder):
         assert "the store was restored" in client.agent("ann").get_run("r").info().detail
         assert says("run", "resume", "-e", new) == "Runs and schedules start again.\n"
         assert "restored" not in says("run", "show", "ann", "r", "-e", new)
+
+
+def test_reload_runs_the_new_code_and_outlasts_a_syntax_error(tmp_path):
+    helper = tmp_path / "helper.py"
+    helper.write_text("VERSION = 1")
+    (tmp_path / "flows.py").write_text(
+        "import helper, tallystick\n@tallystick.workflow\ndef version(agent):\n    return helper.VERSION"
+    )
+    with working(tmp_path, "flows", "--reload") as worker, tallystick.sync.connect(tmp_path / "agents") as client:
+        assert client.agent("a").start("version").result(timeout_s=WITHIN_S) == 1
+        helper.write_text("VERSION = (")
+        assert any("waits for a change" in line for line in worker.stderr)
+        helper.write_text("VERSION = 2")
+        assert client.agent("a").start("version").result(timeout_s=WITHIN_S) == 2
+        worker.terminate()
+        assert worker.wait(WITHIN_S) == 0
