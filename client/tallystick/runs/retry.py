@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bdb import BdbQuit
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from random import Random
 from typing import Any, Final, TypeAlias, final
 
 from tallystick.errors import TallystickError
+from tallystick.runs.http_errors import retry_after_s
 
 ATTEMPTS: Final = 5
 """How often a failing step is tried in one call, unless `attempts` says otherwise."""
@@ -19,7 +21,7 @@ LONGEST_PAUSE_S: Final = 60.0
 """Bounds of the pause between two attempts at a step. It doubles each time, with some jitter."""
 
 LONGEST_CHOSEN_PAUSE_S: Final = 3600.0
-"""The longest pause that a function in `retry_on` or `backoff` can ask for. A longer one is cut to this."""
+"""The longest pause that `Retry-After`, `retry_on` or `backoff` can ask for. A longer one is cut to this."""
 
 RetryOn: TypeAlias = "type[Exception] | Sequence[type[Exception]] | Callable[[Any], bool | float | None]"
 """The classes of the errors that are worth another attempt, or a function that decides it for an error."""
@@ -83,13 +85,16 @@ class RetryPolicy:
 
     def pause_s(self, error: Exception, attempt: int, rng: Random) -> float | None:
         """Return the pause after the attempt with this number (1, 2, ...) has failed; None if it was the last."""
-        if attempt >= self.attempts or isinstance(error, TallystickError | GiveUp) or _FINAL in vars(error):
+        if attempt >= self.attempts or isinstance(error, TallystickError | GiveUp | BdbQuit) or _FINAL in vars(error):
             return None
         wanted = self._wanted(error)
         if wanted is None or wanted is False:
             return None
         if wanted is not True:
             return _bounded(wanted)
+        return max(self._backoff_s(attempt, rng), _bounded(retry_after_s(error)))
+
+    def _backoff_s(self, attempt: int, rng: Random) -> float:
         if callable(self.backoff):
             return _bounded(self.backoff(attempt))
         grown_s = self.backoff * 2.0 ** min(attempt - 1, 64)

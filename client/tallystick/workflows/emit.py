@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import fields, is_dataclass
+from itertools import islice
 from typing import Final
 
 from tallystick.errors import Invalid
@@ -15,6 +17,7 @@ USAGE_NAMES: Final = 32
 """Maximum number of different names in the usage of a run."""
 
 _NAME_BYTES: Final = 200
+_USAGE_DEPTH: Final = 3
 
 
 class Emitted:
@@ -45,25 +48,55 @@ def emit(value: object) -> Emitted:
     return Emitted()
 
 
-def usage(**numbers: float) -> None:
+def usage(reported: object = None, /, **numbers: float | None) -> None:
     """Add figures, such as tokens or cost, to the current step. Outside a workflow it does nothing.
 
     `RunInfo.usage` has the sums of a run and its children. Attempts that fail count too, since they were paid for.
 
     Example:
-        tallystick.usage(input_tokens=reply.usage.prompt_tokens, dollars=0.002)
+        tallystick.usage(reply.usage, dollars=0.002)
+
+    Args:
+        reported: The usage object of a model's SDK, or a dict. Its numbers other than 0 are added under their own
+            names, and nested ones under names such as `prompt_tokens_details.cached_tokens`. Those that don't fit into
+            the limit of 32 figures are left out.
+        numbers: Further figures. A figure that is None is skipped.
 
     Raises:
         Invalid: a figure is not a finite number, or there are more than 32.
     """
-    if len(numbers) > USAGE_NAMES:
+    if isinstance(reported, int | float | str):
+        raise Invalid("a usage figure needs a name, as in usage(tokens=12)")
+    named = {name: amount for name, amount in numbers.items() if amount is not None}
+    figures = dict(islice(_figures(reported), max(0, USAGE_NAMES - len(named)))) | named
+    if len(figures) > USAGE_NAMES:
         raise Invalid(f"usage takes at most {USAGE_NAMES} figures", metadata={"limit": str(USAGE_NAMES)})
-    for name, amount in numbers.items():
+    for name, amount in figures.items():
         if not (name.isprintable() and 0 < len(name.encode()) <= _NAME_BYTES):
             raise Invalid(f"the name of a usage figure must be printable text of 1 to {_NAME_BYTES} bytes")
         if isinstance(amount, bool) or not isinstance(amount, int | float) or not math.isfinite(amount):
             raise Invalid(f"the usage {name!r} must be a finite number", metadata={"field": name})
-    _add(workflow_pb2.OUTPUT_KIND_USAGE, numbers)
+    _add(workflow_pb2.OUTPUT_KIND_USAGE, figures)
+
+
+def _figures(reported: object, *path: str) -> Iterator[tuple[str, float]]:
+    """Yield the numbers in a dict, a Pydantic model or another object, with their names."""
+    if isinstance(reported, int | float):
+        if reported and not isinstance(reported, bool) and math.isfinite(reported):
+            yield ".".join(path), reported
+    elif len(path) < _USAGE_DEPTH:
+        for name, value in _fields(reported).items():
+            if not str(name).startswith("_"):
+                yield from _figures(value, *path, str(name))
+
+
+def _fields(value: object) -> Mapping[str, object]:
+    if isinstance(value, Mapping):
+        return value
+    if is_dataclass(value):
+        return {each.name: getattr(value, each.name, None) for each in fields(value)}
+    newer = getattr(value, "model_extra", None)  # Pydantic keeps the fields that an SDK doesn't know yet here.
+    return {**getattr(value, "__dict__", {}), **(newer if isinstance(newer, dict) else {})}
 
 
 def _add(kind: workflow_pb2.OutputKind.ValueType, value: object) -> None:
