@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import TypeAlias, cast
 
 import pycrdt
-from pycrdt._base import BaseEvent
 
 from tallystick._model.json import JSON, pointer
 from tallystick.contexts.changes import Change, ChangeKind, plain
@@ -74,7 +73,7 @@ def listen(root: SharedType, reported: Callable[[TypeChange], None]) -> Callable
                 reported(read)
             last = read
 
-    subscription = root.observe_deep(cast("Callable[[list[BaseEvent]], None]", on_events))
+    subscription = root.observe_deep(cast("Callable[..., None]", on_events))
     return lambda: root.unobserve(subscription)
 
 

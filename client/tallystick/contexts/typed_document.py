@@ -4,6 +4,8 @@
 - Two replicas may use the same root as a list and as a text before they sync. If pycrdt reads such a root as a list,
   characters beyond ASCII make it panic, or hang while it holds the GIL. So call `holds_characters` before a list is
   read or written. Nested types carry their own type, and nodes refuse updates with a wrong one.
+
+This is the only module that uses private names of pycrdt.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import pycrdt
 
@@ -110,7 +112,11 @@ class Document(pycrdt.Doc[SharedType]):
     def root_names(self) -> list[str]:
         """Return the names of all roots. `keys` would make an object for each."""
         with self.transaction() as transaction:
-            return list(self._doc.roots(transaction._txn))  # type: ignore[arg-type]  # noqa: SLF001 - it is open
+            return list(self._doc.roots(native_transaction(transaction)))
+
+    def stack_item(self, deleted: pycrdt.IdSet, written: pycrdt.IdSet) -> pycrdt.StackItem[None]:
+        """Return an item with which an undo manager reverts these changes."""
+        return pycrdt.StackItem(self._doc, deleted, written)
 
     def holds_characters(self, name: str) -> bool:
         """Return whether the root contains text and must not be read as a list. Cached until the next update."""
@@ -156,6 +162,16 @@ def convert_panics() -> Iterator[None]:
         if isinstance(error, Exception) or type(error).__name__ == "PanicException":
             raise Corrupt(f"pycrdt: {error}") from error
         raise
+
+
+def open_transaction(doc: pycrdt.Doc[Any]) -> pycrdt.Transaction | None:
+    """Return the open transaction of a document, without beginning one."""
+    return doc._txn  # noqa: SLF001 - it has no public name
+
+
+def native_transaction(transaction: pycrdt.Transaction) -> Any:
+    """Return an open transaction in the form that the methods of `root.integrated` take."""
+    return transaction._txn  # noqa: SLF001 - it has no public name
 
 
 class KeyIndex:

@@ -160,11 +160,7 @@ class Undo:
         written = pycrdt.IdSet()
         if end > part.first:
             written = pycrdt.IdSet.decode(b"".join(map(write_uint, (1, writer, 1, part.first, end - part.first))))
-        item: pycrdt.StackItem[None] = pycrdt.StackItem(
-            self._doc._doc,  # noqa: SLF001 - a StackItem takes nothing else
-            pycrdt.IdSet.decode(part.deleted),
-            written,
-        )
+        item = self._doc.stack_item(pycrdt.IdSet.decode(part.deleted), written)
         roots = [root for name, root in self._doc.typed.items() if name != RESERVED and kinds.get(name) not in OWN_KEYS]
         self._make_manager(roots, [item]).undo()
 

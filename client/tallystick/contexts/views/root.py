@@ -121,7 +121,7 @@ def reserved_root(doc: Document) -> MapRoot:
 def get_or_absent(root: MapRoot, key: str) -> object:
     """Return the value of a key, or `ABSENT`."""
     with root.doc.transaction() as transaction:
-        inner = transaction._txn  # noqa: SLF001 - `root.get` would begin four transactions
+        inner = typed_document.native_transaction(transaction)  # `root.get` would begin four transactions
         if not root.integrated.has(inner, key):
             return ABSENT
         value: object = root.integrated.get(inner, key)
@@ -301,7 +301,7 @@ class View(Generic[RootT]):
     def _count(self, group_of: GroupOf) -> int:
         """Return the number of tasks or elements that the keys of a map belong to."""
         root, index = self._indexed()
-        if index is None or root.doc._txn is not None:  # noqa: SLF001 - the open transaction has no public name
+        if index is None or typed_document.open_transaction(root.doc) is not None:
             return len(set(map(group_of, root.keys())) - {None})
         return index.count(group_of)
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import pycrdt
 
+from tallystick.contexts.typed_document import open_transaction
 from tallystick.contexts.views.text_edits import text_edits
 
 
@@ -86,7 +87,7 @@ class TextAnchors:
 
     def on_edit(self, root: pycrdt.Text, start: int, stop: int, text: str) -> None:
         """Move the anchors for a local edit in the open transaction."""
-        self._edited_in = root.doc._txn  # noqa: SLF001 - the open transaction has no public name
+        self._edited_in = open_transaction(root.doc)
         if self._anchors:
             self._follow_document()
             self._move(start, stop, len(text.encode()))
@@ -123,7 +124,7 @@ class TextAnchors:
         """Move the anchors for a change that pycrdt reports."""
         if self._root is None or not self._anchors:
             return
-        if self._edited_in is not None and self._edited_in is self._root.doc._txn:  # noqa: SLF001 - as above
+        if self._edited_in is not None and self._edited_in is open_transaction(self._root.doc):
             return
         for start, stop, size in _replaced(getattr(event, "delta")):  # noqa: B009 - pycrdt's types lack it
             self._move(start, stop, size)
