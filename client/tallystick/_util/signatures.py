@@ -8,8 +8,9 @@ import sys
 import types
 import typing
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
+
+from tallystick._inspection.closures import captured
 
 _MISSING_NAMES: Final = 32
 """Maximum number of undefined names in one annotation. With more, it counts as `Any`."""
@@ -68,13 +69,7 @@ def _defining(function: Callable[..., object]) -> object:
 
 def _closure(function: object) -> dict[str, object]:
     """Return the classes that a function uses from the functions around it."""
-    found: dict[str, object] = {}
-    names = getattr(getattr(function, "__code__", None), "co_freevars", ())
-    for name, cell in zip(names, getattr(function, "__closure__", None) or (), strict=False):
-        with suppress(ValueError):  # the variable has no value yet
-            if isinstance(cell.cell_contents, type):
-                found[name] = cell.cell_contents
-    return found
+    return {name: value for name, value in captured(function).items() if isinstance(value, type)}
 
 
 def _resolved(written: object, module: dict[str, Any], local: dict[str, object]) -> object:

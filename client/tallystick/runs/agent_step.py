@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import sys
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
+from tallystick._inspection.stacks import callers
 from tallystick._model.json import JSONLike, decode, encode
 from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.background import Background
@@ -319,11 +319,8 @@ class StepArguments:
 
 def _recording_frames(stacklevel: int) -> int:
     """Return 1 if the frame that `check` would blame belongs to the test kit, which records the call; else 0."""
-    try:
-        frame = sys._getframe(stacklevel + 1)  # noqa: SLF001 - documented, despite its name
-    except ValueError:
-        return 0
-    return int(frame.f_globals.get("__name__") == "tallystick.testing.recorded_client")
+    module, _ = next(callers(stacklevel + 1), ("", ""))
+    return int(module == "tallystick.testing.recorded_client")
 
 
 class _Arguments(NamedTuple):

@@ -24,7 +24,7 @@ class Origin:
 
     Attributes:
         made_for: digest of the step for which `done()` had said no.
-        site: the place of the call in the program; see `frames.site_of`.
+        site: the place of the call in the program; see `stacks.call_site`.
         module: full name of the module of the step's function.
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.

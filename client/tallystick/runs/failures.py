@@ -10,13 +10,10 @@ The same holds for an attempt at a step that calls steps.
 
 from __future__ import annotations
 
-import inspect
-import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import pairwise
-from types import FrameType
 
+from tallystick._inspection.stacks import is_from_signal_handler
 from tallystick.errors import TallystickError
 from tallystick.runs.notes import Note
 
@@ -120,12 +117,4 @@ def _is_kill(error: BaseException) -> bool:
     """Return whether the code was stopped from outside. `sys.exit` is its own decision, unless a signal led to it."""
     if not isinstance(error, SystemExit):
         return not isinstance(error, Exception)
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return any(_is_signal_handler(frame, interrupted) for interrupted, frame in pairwise(frames))
-
-
-def _is_signal_handler(frame: FrameType, interrupted: FrameType) -> bool:
-    """Python calls the handler of a signal with the frame that it interrupts."""
-    found = inspect.getargvalues(frame)
-    arguments = [*map(found.locals.get, found.args), *found.locals.get(found.varargs or "", ())]
-    return any(each is interrupted for each in arguments)
+    return is_from_signal_handler(error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Final
 
+from tallystick._inspection.closures import has_other_closure
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Conflict, Invalid, Reason
@@ -14,7 +15,7 @@ from tallystick.runs.log import returning
 from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import Caller
-from tallystick.runs.step_function import StepCall, StepFunction, has_other_closure
+from tallystick.runs.step_function import StepCall, StepFunction
 
 _UNKNOWN: Final = frozenset({Reason.STEP_AMBIGUOUS, Reason.STEP_FAILED})
 

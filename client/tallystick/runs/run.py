@@ -9,10 +9,11 @@ from functools import partial
 from typing import Final, cast
 
 from tallystick._blocking.caller_thread import Submit, run_with_callbacks, running_loop
+from tallystick._inspection.stacks import calling_line
 from tallystick._model.json import JSON
+from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
-from tallystick.runs.frames import calling_frame
 from tallystick.runs.identity import (
     call_digest,
     former_name,
@@ -188,8 +189,7 @@ class Run:
     def used_outside_steps(self) -> None:
         """Record that the run's code reads or writes its own agent, and warn if the run has steps."""
         if not (self._own_use or self.has_ended):
-            frame = calling_frame()
-            self._own_use = "a task of the run" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            self._own_use = calling_line(caller_thread.get()) or "a task of the run"
             if self._has_steps:
                 pitfalls.used_agent_outside_steps(self._own_use)
 

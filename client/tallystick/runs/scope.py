@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tallystick._inspection.stacks import call_site
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.current import CURRENT as CURRENT
 from tallystick.runs.equal_calls import Counts, Wanted
 from tallystick.runs.failures import Failures
-from tallystick.runs.frames import calling_frame, site_of
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
@@ -91,7 +91,7 @@ class Scope:
             return Caller(self, is_thread, sys.exception())
         *around, (_, step, is_done) = answers
         within = ",".join(f"{digest_of(each.label)[:6]}:{each.step[:10]}" for each in around if not each.is_done)
-        return Caller(self, is_thread, sys.exception(), step, is_done, site_of(calling_frame()), within)
+        return Caller(self, is_thread, sys.exception(), step, is_done, call_site(caller_thread.get()), within)
 
 
 @dataclass(frozen=True, slots=True)

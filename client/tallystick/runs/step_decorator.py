@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tallystick._util.must_await import MustAwait
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, TallystickError
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
@@ -166,9 +166,9 @@ def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
         try:
             return scope.run.call_from_thread(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
-            from tallystick.runs.frames import shortened
+            from tallystick._inspection.stacks import shortened
 
-            raise shortened(error)  # noqa: B904 - the same one
+            raise error if isinstance(error, TallystickError) else shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> bool:
         scope = _scope(decorated)
@@ -186,9 +186,9 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
         try:
             return await scope.run.call_async(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
-            from tallystick.runs.frames import shortened
+            from tallystick._inspection.stacks import shortened
 
-            raise shortened(error)  # noqa: B904 - the same one
+            raise error if isinstance(error, TallystickError) else shortened(error)  # noqa: B904 - the same one
 
     def done(*values: object) -> Awaitable[bool]:
         scope = _scope(decorated)

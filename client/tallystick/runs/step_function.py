@@ -10,9 +10,9 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
+from tallystick._inspection.closures import file_of
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util import signatures
@@ -263,32 +263,6 @@ def check_not_generator(function: Callable[..., object]) -> None:
         )
 
 
-def has_other_closure(one: object, other: object, depth: int = 3) -> bool:
-    """Return whether two functions have captured different values, as two that one factory has made."""
-    if one is other or not (inspect.isfunction(one) and inspect.isfunction(other)):
-        return False
-    own, others = _captured(inspect.unwrap(one)), _captured(inspect.unwrap(other))
-    return any(_differs(own[name], others[name], depth) for name in own.keys() & others.keys())
-
-
-def _captured(function: FunctionType) -> dict[str, object]:
-    captured = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # The variable has no value yet.
-            captured[name] = cell.cell_contents
-    return captured
-
-
-def _differs(one: object, other: object, depth: int) -> bool:
-    if inspect.isfunction(one) and inspect.isfunction(other):  # A nested `def` makes a new object each time.
-        is_same_code = inspect.unwrap(one).__code__ is inspect.unwrap(other).__code__
-        return not is_same_code or (depth > 0 and has_other_closure(one, other, depth - 1))
-    try:
-        return one is not other and bool(one != other)
-    except (TypeError, ValueError):  # as for arrays, whose comparison has no truth value
-        return True
-
-
 def step_function(
     function: Callable[..., object],
     *,
@@ -356,9 +330,8 @@ def _check(
 
 def _claim(name: str, function: Callable[..., object]) -> None:
     """Record the name of a function. The same function may come again, as from a notebook or a reloaded module."""
-    code = getattr(function, "__code__", None)
     qualified = getattr(function, "__qualname__", repr(function))
-    places = frozenset({(str(function.__module__), qualified), (getattr(code, "co_filename", ""), qualified)})
+    places = frozenset({(str(function.__module__), qualified), (file_of(function), qualified)})
     known = _names.setdefault(name, places)
     if not known & places:
         other = min(known)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import concurrent.futures.thread
 import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from typing import Final, ParamSpec, TypeVar
 
+from tallystick._inspection.stacks import callers
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import CURRENT
 
@@ -75,8 +74,7 @@ def check_outside_run(label: str) -> None:
     problem = f"step {label} is called outside any run, where nothing is stored and it can happen twice"
     if runs := list(_open_runs.values()):
         is_new = any(threading.current_thread() not in threads for threads in runs)
-        pool = concurrent.futures.thread.__file__
-        is_in_pool = any(frame.f_code.co_filename == pool for frame, _ in traceback.walk_stack(None))
+        is_in_pool = any(module == "concurrent.futures.thread" for module, _ in callers(0))
         if is_new and is_in_pool:
             raise RuntimeError(f"{problem}: this pool's threads are not part of the run. {_REMEDY}")
         if is_new or is_in_pool:

@@ -7,12 +7,12 @@ import contextlib
 import logging
 import sys
 import time
-import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
+from tallystick._inspection.stacks import last_line_outside
 from tallystick.testing.fault import Fault
 from tallystick.testing.fault_runner import TRIAL, Trial, as_python
 from tallystick.testing.nemesis import in_order
@@ -194,12 +194,7 @@ def kind_of(error: BaseException) -> tuple[str, str]:
     """Return the type of an error, and the last line outside of libraries that it passed."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    lines = [
-        f"{frame.f_code.co_filename}:{line}"
-        for frame, line in traceback.walk_tb(error.__traceback__)
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in _LIBRARIES
-    ]
-    return type(error).__name__, lines[-1] if lines else ""
+    return type(error).__name__, last_line_outside(error, _LIBRARIES)
 
 
 def _shrunk(runs: _Runs, trial: Trial, error: BaseException, limits: _Shrinking) -> tuple[FailureFound, BaseException]:

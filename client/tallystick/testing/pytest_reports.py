@@ -62,7 +62,7 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, py
 def pytest_keyboard_interrupt(excinfo: pytest.ExceptionInfo[BaseException]) -> None:
     """Say where a test waited when Ctrl-C ended it."""
     if excinfo.type is KeyboardInterrupt and (text := _text(_reports(_take_notes(excinfo.value)))):
-        from tallystick.testing.waiting_places import place_of
+        from tallystick._inspection.waiting_places import place_of
 
         # asyncio cancels the test first, so the place is in the traceback of an earlier error.
         place = next(filter(None, map(place_of, _with_causes(excinfo.value))), "no line of the test")
@@ -93,9 +93,9 @@ def _on_alarm(handler: Callable[[int, FrameType | None], object], number: int, f
     try:
         handler(number, frame)
     except pytest.fail.Exception as failure:
-        import asyncio  # a run of pytest may not need it
+        from tallystick._blocking.caller_thread import running_loop  # a run of pytest may not need asyncio
 
-        loop = asyncio._get_running_loop()  # noqa: SLF001 - None in place of an error
+        loop = running_loop()
         if loop is None or not type(loop).__module__.startswith("tallystick_node.sim"):
             raise
         end = functools.partial(_end_simulation, failure.msg)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from types import FrameType
+from itertools import takewhile
 from typing import Any, Final, TypeVar, cast
 
+from tallystick._inspection.stacks import callers
 from tallystick._model.log import MAIN, Appended, Snapshot
 from tallystick._util.must_await import MustAwaitMethod
 from tallystick.agents.agent import Agent
@@ -206,12 +206,8 @@ def _has_function(name: str, args: Sequence[object], kwargs: Mapping[str, object
 
 def _is_called_by_recorded_method() -> bool:
     """Return whether only code of this package is between the running recorded method and another one."""
-    frame: FrameType | None = sys._getframe(3)  # noqa: SLF001 - the caller of `recorded`
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith(("tallystick.", "contextlib")):
-        if frame.f_code.co_name == "recorded" and frame.f_globals is globals():
-            return True
-        frame = frame.f_back
-    return False
+    within = takewhile(lambda each: each[0].startswith(("tallystick.", "contextlib")), callers(3))  # above `recorded`
+    return (__name__, "recorded") in within
 
 
 class _RecordedItems(AsyncGenerator[T, None]):

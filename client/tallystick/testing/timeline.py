@@ -15,8 +15,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from tallystick._inspection.waiting_places import waiting_places
 from tallystick.testing.call_log import CallLog, printable
-from tallystick.testing.waiting_places import waiting_places
 
 if TYPE_CHECKING:
     from tallystick import Client

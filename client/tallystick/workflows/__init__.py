@@ -3,7 +3,7 @@
 `decorator.py` names a function, `store.py` starts runs and sends messages, and `handle.py` follows one run. `worker.py`
 claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, the agent of `workflow_agent.py`, and:
 
-    code.py            runs the function; `tasks.py` sees what its tasks do, and `handlers.py` what it would catch
+    code.py            runs the function, and asks `tallystick._inspection` what its tasks do
     control.py         adds the last three parts to the path of a call, which is in `runs/replay.py`
     waits.py           sleeps, and waits for messages, answers and other runs
     suspension.py      gives up the worker when the code only waits

@@ -191,7 +191,7 @@ class Cancellation:
         await self._scope.order.wait(math.inf)
         while not ((is_same_place := self._is_at_earlier_place()) or self._is_due_elsewhere()):
             self._news = self._loop.create_future()
-            news = [self._news, *self._code.tasks.wake_ups()]
+            news = [self._news, *self._code.survey().wake_ups()]
             await asyncio.wait(news, timeout=_LOOK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
             await self._scope.order.wait(math.inf)
         self._deliver(is_same_place=is_same_place)
@@ -221,23 +221,23 @@ class Cancellation:
             return False
         if place["position"]:
             return self._is_stopped
-        return Counter(place["places"]) <= Counter(self._code.tasks.places())
+        return Counter(place["places"]) <= Counter(self._code.places())
 
     def _is_due_elsewhere(self) -> bool:
         """Return whether to wait no longer for kept results, or for the place of an earlier execution."""
         if not self._is_replaying:
             return True
-        tasks, quiet_s = self._code.tasks, self._loop.time() - self._returned_s
+        code, quiet_s = self._code, self._loop.time() - self._returned_s
         if quiet_s >= _LONGEST_S:
             if self._last_kept and not self._held:
                 self._warn_of_other_place()
             return True
         if self._suspension.calls > len(self._held):
             return False
-        is_expected = self._earlier is not None or (self._last_kept and not tasks.is_in_call(tasks.main))
-        if is_expected and (tasks.is_at_work() or tasks.has_time_limit()):
+        is_expected = self._earlier is not None or (self._last_kept and not code.is_main_in_call)
+        if is_expected and code.may_continue():
             return False
-        return bool(self._held) or self._is_stopped or (quiet_s >= _QUIET_S and not tasks.has_timer())
+        return bool(self._held) or self._is_stopped or (quiet_s >= _QUIET_S and not code.survey().has_timer())
 
     @property
     def _is_stopped(self) -> bool:
@@ -254,9 +254,8 @@ class Cancellation:
         return self.is_wanted and not self.is_delivered
 
     def _note_place(self, keys: list[str]) -> None:
-        tasks = self._code.tasks
-        position = self._code.position if tasks.is_main_at_work() else ""
-        self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=tasks.places())
+        position = self._code.position if self._code.survey().is_main_at_work() else ""
+        self._add_note(_PLACE, open=keys, returned=self._returned, position=position, places=self._code.places())
 
     def _note(self, what: str, key: str = "") -> Note | None:
         return self._scope.run.replay.notes.get(CANCELLED, self._note_key(what, key))

@@ -5,36 +5,41 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import sys
 import threading
 import types
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
+from tallystick._inspection import assumptions
+from tallystick._inspection.handlers import may_catch
+from tallystick._inspection.tasks import Survey, gather_around
 from tallystick._model.digests import digest_of
 from tallystick.causality.read_tracker import caller_thread
-from tallystick.runs.frames import calling_frame
+from tallystick.runs.current import CURRENT
 from tallystick.runs.run import Run
-from tallystick.workflows.handlers import may_catch
-from tallystick.workflows.tasks import Tasks, retrieve
+from tallystick.workflows.values import Suspended
 
 
 class Code:
-    """The running function of a workflow.
+    """The running function of a workflow, with the tasks and threads that it has started outside steps.
 
     Attributes:
         future: has its outcome; None before it has started.
+        main: the task of an async function.
         stop_at: a `position` that its task doesn't leave until it is cancelled; "" for none.
     """
 
     def __init__(self, run: Run, *, is_blocking: bool) -> None:
-        self.tasks: Final = Tasks(run)
         self.is_blocking: Final = is_blocking
         self.future: asyncio.Future[object] | None = None
+        self.main: asyncio.Task[Any] | None = None
         self.stop_at = ""
         self._run = run
+        self._coroutine: object = None
+        self._calls: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
         self._place = ""
         self._visits: Counter[str] = Counter()
 
@@ -48,22 +53,69 @@ class Code:
         if self.is_blocking:
             self.future = self._start_thread(function)
         else:
-            self.future = self.tasks.main = asyncio.create_task(self._awaited(function))
+            self.future = self.main = asyncio.create_task(self._awaited(function))
         self.future.add_done_callback(retrieve)
         return self.future
 
+    def count_call(self, change: int) -> None:
+        """Record that the current task begins a call (1) or ends one (-1)."""
+        if (task := asyncio.current_task(self._run.loop)) is not None:
+            self._calls[task] = self._calls.get(task, 0) + change
+
+    @property
+    def is_main_in_call(self) -> bool:
+        """Whether the function's own task is in one of the run's calls."""
+        return self.main is not None and self._calls.get(self.main, 0) > 0
+
+    def survey(self) -> Survey:
+        """Look at what the tasks and threads wait for. If that fails with this Python, the survey has none of them."""
+        main, threads = (self.main, list(self._run.threads.values())) if assumptions.hold() else (None, [])
+        return Survey(main, self._coroutine, self._calls, threads, self._is_own)
+
+    def may_continue(self) -> bool:
+        """Return False if surely no task or thread continues before a call returns."""
+        survey = self.survey()
+        return not assumptions.hold() or survey.has_time_limit() or survey.is_any_at_work()
+
+    def places(self) -> list[str]:
+        """Return digests of the lines at which its task, and those that it awaits, wait outside calls."""
+        return sorted(map(digest_of, self.survey().places()))
+
+    def unwind(self) -> None:
+        """End the tasks that are between calls, since the execution is over. Those in calls get `Suspended` there.
+
+        Otherwise `gather(return_exceptions=True)` would return that exception, and a wait for a queue would never end.
+        """
+        if not (assumptions.hold() or self.main is None or self.is_main_in_call or self.main.cancelling()):
+            self.main.cancel()
+        survey = self.survey()
+        for task, is_at_work in [(task, survey.is_at_work(task)) for task in survey.between_calls]:
+            for each in filter(None, (task, gather_around(task))):
+                each.add_done_callback(retrieve)
+            if task.cancelling() or task is asyncio.current_task():
+                continue
+            if is_at_work:
+                task.cancel()
+            elif (waiter := survey.stuck_on(task)) is not None:
+                waiter.set_exception(Suspended())
+
     def may_catch_error(self) -> bool:
         """Return False if an error of the call that is being made would surely leave the function."""
+        if not assumptions.hold():
+            return True
         if not self.is_blocking:
-            return asyncio.current_task() is not self.tasks.main or may_catch(sys._getframe(), self._stepped.__code__)  # noqa: SLF001
+            return asyncio.current_task() is not self.main or may_catch(self._stepped)
         thread = caller_thread.get()
         if thread is None or thread.ident is None or thread.ident != self._run.threads.get(self):
             return True
-        return may_catch(calling_frame(), self._call.__code__)
+        return may_catch(self._call, thread)
+
+    def _is_own(self, context: contextvars.Context) -> bool:
+        return (scope := context.get(CURRENT)) is not None and scope.run is self._run and not scope.inside
 
     async def _awaited(self, function: Callable[[], Coroutine[Any, Any, object]]) -> object:
         try:
-            coroutine = self.tasks.coroutine = function()
+            coroutine = self._coroutine = function()
             return await self._stepped(coroutine)
         except SystemExit as error:  # It would end the event loop, with all other runs.
             raise RuntimeError("the workflow called sys.exit") from error
@@ -78,8 +130,8 @@ class Code:
             except StopIteration as stop:
                 return stop.value
             thrown, self._place = None, ""
-            if self.tasks.main is not None and not self.tasks.is_in_call(self.tasks.main):
-                self._place = self.tasks.place(self.tasks.main)
+            if self.main is not None and not self.is_main_in_call and assumptions.hold():
+                self._place = self.survey().place(self.main)
                 self._visits[self._place] += 1
             try:
                 yield awaited
@@ -89,11 +141,11 @@ class Code:
                 thrown = error
 
     def _stopped(self) -> Generator[Any, None, None]:
-        self.tasks.count_call(1)  # It is no longer at work.
+        self.count_call(1)  # It is no longer at work.
         try:
             yield from self._run.loop.create_future()
         finally:
-            self.tasks.count_call(-1)
+            self.count_call(-1)
 
     def _start_thread(self, function: Callable[[], object]) -> asyncio.Future[object]:
         """The thread doesn't keep the program from ending."""
@@ -116,3 +168,20 @@ class Code:
         del self._run.threads[self]
         with suppress(RuntimeError):  # The client has been closed.
             self._run.loop.call_soon_threadsafe(lambda: future.done() or end())
+
+
+def suspended() -> Suspended:
+    """Return the exception for the current task to raise. A `gather` around that task raises it too."""
+    error = Suspended("the run has given up this worker, and continues later")
+    if (task := asyncio.current_task()) is not None:
+        task.add_done_callback(retrieve)  # asyncio need not log it if nobody awaits the task.
+        if assumptions.hold() and (gathering := gather_around(task)) is not None and not gathering.done():
+            gathering.set_exception(Suspended(*error.args))
+            gathering.exception()
+    return error
+
+
+def retrieve(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the exception of a future that is done."""
+    if not future.cancelled():
+        future.exception()

@@ -60,7 +60,7 @@ class WorkflowControl:
     async def call_begins(self, call: Call) -> None:
         self._suspension.count_call(call.caller.scope, 1)
         await self._suspension.check_not_over()
-        main = self._code.tasks.main
+        main = self._code.main
         if self._cancellation.is_delivered and main is not None and asyncio.current_task() is main:
             main.uncancel()  # Otherwise `asyncio.timeout` in the cleanup would take its own cancel for this one.
         if call.label in _COUNTED and not call.caller.scope.inside:
@@ -149,7 +149,7 @@ class WorkflowControl:
                 f"execution could swap their results. {remedy}, or move it into a step with arguments"
             )
         others: list[object] = [each for each in list(call.caller.scope.run.threads) if each is not self._code]
-        if not self._code.is_blocking and own is not self._code.tasks.main:
-            others += self._code.tasks.left_to_chance()
+        if not self._code.is_blocking and own is not self._code.main:
+            others += self._code.survey().left_to_chance()
         if others := [each for each in others if each is not own]:
             self._overtaken.setdefault(call.digest, WeakSet()).update(others)

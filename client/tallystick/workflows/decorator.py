@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar, cast, overload
 
+from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
@@ -165,12 +166,4 @@ def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapp
 
 def _captured_values(function: Callable[..., object]) -> list[str]:
     """Return the variables of outer functions that it uses, but for functions, classes and modules."""
-    names = []
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            value = cell.cell_contents
-        except ValueError:  # It has no value yet, as the workflow's own name doesn't.
-            continue
-        if not (callable(value) or inspect.ismodule(value)):
-            names.append(name)
-    return names
+    return [name for name, value in captured(function).items() if not (callable(value) or inspect.ismodule(value))]

@@ -18,8 +18,7 @@ from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.scope import Scope, outside_runs
 from tallystick.v1 import workflow_pb2
-from tallystick.workflows.code import Code
-from tallystick.workflows.tasks import suspended
+from tallystick.workflows.code import Code, suspended
 from tallystick.workflows.values import Suspended
 
 _PRESSED_S: Final = 0.1
@@ -107,7 +106,7 @@ class Suspension:
     def abandon(self) -> None:
         """Stop the code, also in the middle of its steps. The run is recovered once its lease has ended."""
         if not self.over.done():
-            for task in dict.fromkeys([self._code.tasks.main, *self._in_steps]):
+            for task in dict.fromkeys([self._code.main, *self._in_steps]):
                 if task is not None and task is not asyncio.current_task():
                     task.cancel()
             self.mark_over(unwinds=True)
@@ -117,7 +116,7 @@ class Suspension:
         if not self.over.done():
             self.over.set_result(None)
             if unwinds:
-                self._code.tasks.unwind()
+                self._code.unwind()
             self.interrupt(Suspended(), lambda _: True)
             self._changed()
             self._lease.lose()
@@ -149,7 +148,7 @@ class Suspension:
     def count_call(self, scope: Scope, change: int) -> None:
         """Record that a call begins (1) or ends (-1). The run is not suspended during a call that doesn't wait."""
         if not scope.inside:
-            self._code.tasks.count_call(change)
+            self._code.count_call(change)
             self.calls += change
             self._changed()
 
@@ -232,10 +231,9 @@ class Suspension:
             self._on_change()
 
     def _begin_suspending(self) -> None:
-        has_time_limit = self._code.tasks.has_time_limit()
-        is_at_work = has_time_limit or self._code.tasks.is_at_work()
+        is_at_work = self._code.may_continue()
         if is_at_work and not self.is_handed_back:
-            self._stay_awake(has_time_limit=has_time_limit)
+            self._stay_awake()
             return
         # The request is made now, since a cancel or another call may come before the task begins.
         waits = list(self.waits)
@@ -252,15 +250,15 @@ class Suspension:
         with outside_runs():
             self.suspending = asyncio.create_task(self._suspend(request))
 
-    def _stay_awake(self, *, has_time_limit: bool) -> None:
+    def _stay_awake(self) -> None:
         self._awake_looks += 1
-        if has_time_limit:
+        if self._code.survey().has_time_limit():
             warn_once(
                 f"workflow {self._stored.workflow} waits under a time limit of asyncio or of a future, so it keeps "
                 "its worker, and a later execution doesn't remember the timeout. Use timeout_s, or a race with "
                 "agent.sleep"
             )
-        elif self._awake_looks == _AWAKE_LOOKS:
+        elif self._awake_looks == _AWAKE_LOOKS and self._code.survey().is_any_at_work():
             warn_once(
                 f"workflow {self._stored.workflow} keeps its worker during a long wait, since one of its tasks or "
                 "threads is busy outside a step. Put slow work into steps, and use agent.sleep for timers"

@@ -24,11 +24,10 @@ from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation
-from tallystick.workflows.code import Code
+from tallystick.workflows.code import Code, retrieve, suspended
 from tallystick.workflows.control import RECEIVE, SLEEP
 from tallystick.workflows.store import Duration, WorkflowStore, milliseconds, unix_ms_of
 from tallystick.workflows.suspension import Suspension, Wait
-from tallystick.workflows.tasks import retrieve, suspended
 from tallystick.workflows.values import Cancelled, RunCancelled, steps_name
 
 T = TypeVar("T")

@@ -11,6 +11,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from tallystick._inspection import assumptions
 from tallystick._model.json import JSON, check_text
 from tallystick._model.log import Consistency
 from tallystick._rpc.older_nodes import needs_upgrade
@@ -94,6 +95,7 @@ class Worker:
     async def __aenter__(self) -> Self:
         if self._serving is not None:
             raise RuntimeError("a worker can be used only once")
+        assumptions.hold()  # If they don't, the log says so now.
         try:
             await self._store.write(lambda stub: stub.ClaimRuns, self._claim_request(0))  # A mistake shows here.
         except TallystickError as error:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import textwrap
 from contextlib import suppress
 
 import pytest
 
-from tallystick.workflows.handlers import may_catch
+from tallystick._inspection.handlers import may_catch
 
 BLOCKS = [
     "CALL",
@@ -46,7 +45,7 @@ def test_the_bytecode_says_what_then_happens(block, is_async):
     said = []
 
     def plain():
-        said.append(may_catch(sys._getframe(), call_to_the_end.__code__))
+        said.append(may_catch(call_to_the_end))
         raise TimeoutError
 
     async def awaited():

@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import dis
 import functools
-from types import CodeType, FrameType
+import inspect
+import threading
+from collections.abc import Callable
+from types import CodeType
 from typing import Any, Final, cast
+
+from tallystick._inspection.stacks import calling_frame, is_of_client, outward
 
 _CATCHING: Final = frozenset({"CHECK_EXC_MATCH", "CHECK_EG_MATCH", "WITH_EXCEPT_START"})
 """Instructions of an `except` clause, and of the end of a `with` block."""
 
 
-def may_catch(innermost: FrameType | None, outermost: CodeType) -> bool:
-    """Return whether a frame below `outermost` is within a `try` that has `except`, or within a `with` block.
+def may_catch(outermost: Callable[..., object], thread: threading.Thread | None = None) -> bool:
+    """Return whether a caller below `outermost` is within a `try` that has `except`, or within a `with` block.
 
-    The frames of this package don't count, since they pass errors on.
+    The client's own frames don't count, since they pass errors on. `thread` is the caller of the blocking client.
     """
-    frame = innermost
-    while frame is not None and frame.f_code is not outermost:
-        is_ours = str(frame.f_globals.get("__name__")).startswith("tallystick.")
-        if not is_ours and _has_handler(frame.f_code, frame.f_lasti):
+    for frame in outward(inspect.currentframe() if thread is None else calling_frame(thread)):
+        if frame.f_code is outermost.__code__:
+            return False
+        if not is_of_client(frame) and _has_handler(frame.f_code, frame.f_lasti):
             return True
-        frame = frame.f_back
-    return frame is None
+    return True
 
 
 @functools.lru_cache(maxsize=1000)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sys
 import sysconfig
 import threading
 import traceback
@@ -12,6 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Final
+
+from tallystick._inspection.stacks import innermost_frames, module_of, outward
 
 PLACES_SHOWN: Final = 20
 """A report has this many places."""
@@ -28,9 +29,9 @@ def waiting_places(loops: Iterable[asyncio.AbstractEventLoop]) -> list[str]:
     """Return a line for each place at which tasks of these loops, or other threads, are in the program's code."""
     tasks = (task for loop in loops if not loop.is_closed() for task in asyncio.all_tasks(loop))
     places = Counter(("task", _place(_awaiting(task))) for task in tasks)
-    for ident, frame in sys._current_frames().items():  # noqa: SLF001 - documented, despite its name
+    for ident, frame in innermost_frames().items():
         if ident != threading.get_ident():
-            places["thread", _place(reversed([each for each, _ in traceback.walk_stack(frame)]))] += 1
+            places["thread", _place(reversed(list(outward(frame))))] += 1
     lines = (f"{count} {kind}{'s' * (count > 1)}: {place}" for (kind, place), count in places.items() if place)
     return sorted(lines)[:PLACES_SHOWN]
 
@@ -60,7 +61,7 @@ def _place(frames: Iterable[FrameType]) -> str:
 
 
 def _is_of_program(frame: FrameType) -> bool:
-    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    package = module_of(frame).partition(".")[0]
     path = frame.f_code.co_filename
     is_library = package in _PACKAGES or path.startswith(_LIBRARIES) or _INSTALLED.search(path)
     return path in ("<string>", "<stdin>") or not is_library

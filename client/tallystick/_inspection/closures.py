@@ -1,0 +1,39 @@
+"""What a function has captured from the functions around it, and where it is written."""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import suppress
+
+
+def captured(function: object) -> dict[str, object]:
+    """Return the variables of outer functions that a function or method uses. Other objects have none."""
+    function, found = function.__func__ if inspect.ismethod(function) else function, {}
+    if inspect.isfunction(function):
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable has no value yet.
+                found[name] = cell.cell_contents
+    return found
+
+
+def file_of(function: object) -> str:
+    """Return the file in which a function or method is written, or "" for another object."""
+    return function.__code__.co_filename if hasattr(function, "__code__") else ""
+
+
+def has_other_closure(one: object, other: object, depth: int = 3) -> bool:
+    """Return whether two functions have captured different values, as two that one factory has made."""
+    if one is other or not (inspect.isfunction(one) and inspect.isfunction(other)):
+        return False
+    own, others = captured(inspect.unwrap(one)), captured(inspect.unwrap(other))
+    return any(_differs(own[name], others[name], depth) for name in own.keys() & others.keys())
+
+
+def _differs(one: object, other: object, depth: int) -> bool:
+    if inspect.isfunction(one) and inspect.isfunction(other):  # A nested `def` makes a new object each time.
+        is_same_code = inspect.unwrap(one).__code__ is inspect.unwrap(other).__code__
+        return not is_same_code or (depth > 0 and has_other_closure(one, other, depth - 1))
+    try:
+        return one is not other and bool(one != other)
+    except (TypeError, ValueError):  # as for arrays, whose comparison has no truth value
+        return True
