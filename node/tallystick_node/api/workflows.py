@@ -21,8 +21,9 @@ from tallystick_node.core.workflows import inbox, output, records, runs, schedul
 from tallystick_node.core.workflows.records import RunRecord, RunStatus, Schedule, Text, WaitKind, Work
 from tallystick_node.core.workflows.runs import RunsResult
 from tallystick_node.encoding.steps import completed_mutation, step_begun_mutation
+from tallystick_node.services.cron import next_time_unix_ms
 from tallystick_node.services.replicated_log import ReplicatedLog, page_items
-from tallystick_node.services.workflows import PROGRESS_S, WorkflowChanges, next_time_unix_ms
+from tallystick_node.services.workflow_changes import PROGRESS_S, WorkflowChanges
 from tallystick_node.storage.sqlite import MAX_INTEGER
 from tallystick_node.storage.state.queries import StateQueries
 from tallystick_node.storage.state.workflows import RunFilter

@@ -1,4 +1,4 @@
-"""Queue of proposals on their way into the log, and their outcomes.
+"""Queue of proposals on their way into the log, their forwarding from a follower to the leader, and their outcomes.
 
 Each attempt has an id of its own (fault 13 of pysyncobj). With it the caller's node finds the outcome when it applies
 the entry, no matter which node proposed it. A node tracks the proposals of its own callers only; the node that
@@ -18,8 +18,13 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from tallystick.errors import Reason
-from tallystick.peer.v1.peer_pb2 import MemberChange
-from tallystick_node.consensus.limits import MAX_ENTRY_PROPOSALS, MAX_PENDING_BYTES, MAX_PENDING_PROPOSALS
+from tallystick.peer.v1.peer_pb2 import Forward, ForwardedProposal, MemberChange, RaftMessage
+from tallystick_node.consensus.limits import (
+    MAX_COMMAND_BYTES,
+    MAX_ENTRY_PROPOSALS,
+    MAX_PENDING_BYTES,
+    MAX_PENDING_PROPOSALS,
+)
 
 _OVERHEAD_BYTES = 32
 """Size of a proposal's id and lengths in an entry."""
@@ -134,6 +139,31 @@ class Proposals:
                 batch.append(proposal)
         self._mark_sent(batch, term)
         return batch
+
+    def forward(self, term: int) -> RaftMessage:
+        """Return the message with which a follower forwards the next batch to its leader."""
+        items = [
+            ForwardedProposal(id=each.id, command=each.command, change=each.change, time_unix_ms=each.time_unix_ms)
+            for each in self.pop_batch(term)
+        ]
+        return RaftMessage(term=term, forward=Forward(proposals=items))
+
+    def admit_forwarded(
+        self, peer_id: str, forward: Forward, *, is_leader: bool, accepts_writes: bool
+    ) -> dict[Reason, list[bytes]]:
+        """Queue the proposals that a follower has forwarded. Return the ids of the refused ones, by reason."""
+        refused: dict[Reason, list[bytes]] = {}
+        for item in forward.proposals:
+            change = item.change if item.HasField("change") else None
+            if len(item.command) > MAX_COMMAND_BYTES:
+                refused.setdefault(Reason.TOO_LARGE, []).append(item.id)
+            elif not is_leader:
+                refused.setdefault(Reason.NO_LEADER, []).append(item.id)
+            elif item.command and not accepts_writes:
+                refused.setdefault(Reason.DISK_FULL, []).append(item.id)
+            elif not self.admit(Proposal(item.id, item.command, peer_id, change, item.time_unix_ms)):
+                refused.setdefault(Reason.OVERLOADED, []).append(item.id)
+        return refused
 
     def put_back(self, batch: Iterable[Proposal]) -> None:
         """Queue proposals again, in their order, that did not get into the log."""

@@ -26,7 +26,6 @@ from typing import Final, Generic, TypeVar
 from tallystick.errors import Reason
 from tallystick.peer.v1.peer_pb2 import (
     Forward,
-    ForwardedProposal,
     ForwardRefused,
     MemberChange,
     RaftMessage,
@@ -182,8 +181,8 @@ class Replica(Generic[Result]):
         self._inbox_bytes = 0
         if self._time is not None and self.raft.is_leader:
             self._time.lead(self.node_id, self.raft.members.voter_ids)
-        if not self.raft.is_leader:
-            self._forward()
+        if len(self._proposals) and not self.raft.is_leader and (leader_id := self._reachable_leader) is not None:
+            self._deferred.append((leader_id, self._proposals.forward(self.raft.term)))
         self._request_read()
         self._continue_transfer()
         is_raised = self._raise_version()
@@ -554,18 +553,9 @@ class Replica(Generic[Result]):
     # Proposals on the leader.
 
     def _queue_forwarded(self, peer_id: str, forward: Forward) -> None:
-        refused: dict[Reason, list[bytes]] = {}
-        for item in forward.proposals:
-            change = item.change if item.HasField("change") else None
-            proposal = Proposal(item.id, item.command, peer_id, change, item.time_unix_ms)
-            if len(item.command) > MAX_COMMAND_BYTES:
-                refused.setdefault(Reason.TOO_LARGE, []).append(item.id)
-            elif not self.raft.is_leader:
-                refused.setdefault(Reason.NO_LEADER, []).append(item.id)
-            elif item.command and not self._accepts_writes:
-                refused.setdefault(Reason.DISK_FULL, []).append(item.id)
-            elif not self._proposals.admit(proposal):
-                refused.setdefault(Reason.OVERLOADED, []).append(item.id)
+        refused = self._proposals.admit_forwarded(
+            peer_id, forward, is_leader=self.raft.is_leader, accepts_writes=self._accepts_writes
+        )
         for reason, ids in refused.items():
             self._refuse_forwarded(peer_id, ids, reason)
 
@@ -692,21 +682,6 @@ class Replica(Generic[Result]):
         leader_id = self.raft.leader_id
         return leader_id if leader_id in self._connected else None
 
-    def _forward(self) -> None:
-        if not len(self._proposals):
-            return
-        leader_id = self._reachable_leader
-        if leader_id is None:
-            return
-        batch = self._proposals.pop_batch(self.raft.term)
-        items = [
-            ForwardedProposal(
-                id=proposal.id, command=proposal.command, change=proposal.change, time_unix_ms=proposal.time_unix_ms
-            )
-            for proposal in batch
-        ]
-        self._deferred.append((leader_id, RaftMessage(term=self.raft.term, forward=Forward(proposals=items))))
-
     def _follow_leadership(self) -> None:
         """Resolve proposals whose leader or term has changed.
 
@@ -716,8 +691,7 @@ class Replica(Generic[Result]):
             self._led_in_term = self.raft.term
             return
         for proposal in self._proposals.pop_forwarded():
-            if proposal.peer_id is not None:
-                self._refuse_forwarded(proposal.peer_id, [proposal.id], Reason.NO_LEADER)
+            self._refuse(proposal, Reason.NO_LEADER)
         lost = self._led_in_term == self.raft.term
         self._led_in_term = 0
         for proposal_id in self._proposals.sent() if lost else self._proposals.sent_before(self.raft.term):

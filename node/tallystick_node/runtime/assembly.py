@@ -72,8 +72,9 @@ from tallystick_node.services.retention.archive.payload_files import PayloadFile
 from tallystick_node.services.retention.archive.writer import ArchiveWriter, open_archives
 from tallystick_node.services.retention.log_reader import LogReader
 from tallystick_node.services.retention.task import RetentionTask
+from tallystick_node.services.run_removal import RunRemovalTask
 from tallystick_node.services.schema_checks import SchemaChecks
-from tallystick_node.services.workflows import PassOnTask, RunRemovalTask, WorkflowChanges
+from tallystick_node.services.workflow_changes import PassOnTask, WorkflowChanges
 from tallystick_node.snapshots.catch_up import CatchUp, Parts
 from tallystick_node.snapshots.source import SnapshotCopies
 from tallystick_node.snapshots.upload import SnapshotServer

@@ -42,7 +42,7 @@ from tallystick_node.services.lease_expiry import LeaseExpiryTask
 from tallystick_node.services.payload_collection import LOOK_EVERY_S, PayloadCollectionTask
 from tallystick_node.services.retention.plan import Plan, is_bounded
 from tallystick_node.services.retention.task import RetentionTask
-from tallystick_node.services.workflows import WorkflowChanges
+from tallystick_node.services.workflow_changes import WorkflowChanges
 from tallystick_node.sim.channel import SimChannel
 from tallystick_node.sim.clients import SimEnvironment
 from tallystick_node.sim.host import QUICK_SYNC_S, SimHost, SimMachine

@@ -9,7 +9,7 @@ import pytest
 
 import tallystick
 from tallystick import Invalid
-from tallystick_node.services.workflows import next_time_unix_ms
+from tallystick_node.services.cron import next_time_unix_ms
 from tests.simulated.workflows.harness import happened, simulated
 
 

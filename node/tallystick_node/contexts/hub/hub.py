@@ -209,13 +209,11 @@ class DocumentHub:
         self.presence.remove(guid)
         self.acks.remove(guid)
         self.audience.end(guid, NotFound("the context was deleted", reason=Reason.CONTEXT_NOT_FOUND))
-        self._add_removal(guid, is_deleted=True)
 
-    async def remove_damaged(self, guid: bytes) -> None:
-        """Remove the local copy of a damaged document, so that it is fetched from another node."""
-        self._add_removal(guid)
-        await self.worker_tasks.wait_idle(guid)
-        self.audience.require_resync(guid)
+        async def remove() -> None:
+            await self._port.ask(worker_pb2.Request(forget=worker_pb2.Forget(guid=guid, is_deleted=True)))
+
+        self.worker_tasks.add(guid, remove, instead=True)
 
     def create_document(self, document: ContextId, seed: bytes) -> None:
         """Have the worker create a document with this content; do nothing if it is empty."""
@@ -298,12 +296,6 @@ class DocumentHub:
         if count:
             extra = {"event": "context_edits_kept_aside", "guid": document.guid.hex(), "edits": count}
             _log.warning("kept aside late edits of a context; `tallystick context late-edits` shows them", extra=extra)
-
-    def _add_removal(self, guid: bytes, *, is_deleted: bool = False) -> None:
-        async def remove() -> None:
-            await self._port.ask(worker_pb2.Request(forget=worker_pb2.Forget(guid=guid, is_deleted=is_deleted)))
-
-        self.worker_tasks.add(guid, remove, instead=True)
 
     def _start(self, merging: Coroutine[None, None, worker_pb2.Merged]) -> asyncio.Task[worker_pb2.Merged]:
         task = asyncio.get_running_loop().create_task(merging, name="merge")

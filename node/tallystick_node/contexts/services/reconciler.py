@@ -37,7 +37,6 @@ class ContextReconciler:
         self._hub = hub
         self._records: OrderedDict[bytes, ContextRecord] = OrderedDict()
         self._spares: deque[int] = deque()
-        self._waiting: dict[bytes, list[asyncio.Future[None]]] = {}
 
     # `ContextListener`.
 
@@ -59,19 +58,11 @@ class ContextReconciler:
                 | ContextChange.SCHEMA_EXTENDED
             ):
                 pass
-        for future in self._waiting.pop(event.guid, ()):
-            if not future.done():
-                future.set_result(None)
 
     def contexts_replaced(self) -> None:
         """Request a full comparison; see `ContextListener`."""
         self._records.clear()
         self._hub.worker_tasks.needs_full_scan = True
-        for waiting in self._waiting.values():
-            for future in waiting:
-                if not future.done():
-                    future.set_result(None)
-        self._waiting.clear()
 
     def record(self, guid: bytes) -> ContextRecord | None:
         """Return the registry record of a document as this node has applied it, from a cache."""
@@ -83,19 +74,6 @@ class ContextReconciler:
                 if len(self._records) > RECORDS_CACHED:
                     self._records.popitem(last=False)
         return record
-
-    async def wait_changed(self, guid: bytes) -> None:
-        """Wait for the next committed change of a document. The caller sets a timeout."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiting = self._waiting.setdefault(guid, [])
-        waiting.append(future)
-        try:
-            await future
-        finally:
-            if not future.done() or future.cancelled():
-                waiting.remove(future)
-                if not waiting:
-                    self._waiting.pop(guid, None)
 
     def check_merge(self, document: ContextId, origin: worker_pb2.Origin.ValueType) -> None:
         """Raise if the registry does not allow a merge into this document now.

@@ -1,30 +1,23 @@
-"""What workflows need in a node beside their commands: waiting for changes, cron times, and background tasks."""
+"""Passes changes of runs on to the streams and the other runs that wait for them."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Final, TypeAlias
 
-from tallystick.errors import Invalid, Reason, TallystickError, Unavailable
+from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.workflows.records import WorkflowEvent
-from tallystick_node.core.workflows.runs import PassOnChanges, RemoveEndedRuns, RunsResult
+from tallystick_node.core.workflows.runs import PassOnChanges, RunsResult
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
-
-log = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 5.0
 """A stream about workflows sends a message after this time at the latest, so that its client notices a lost node."""
 
 _SUBMIT_TIMEOUT_S: Final = 5.0
 _PASS_ON_AGAIN_S: Final = 0.5
-_REMOVE_AGAIN_S: Final = 30.0
-"""The pause of a node that cannot remove what is due, since it doesn't lead or the clocks disagree."""
-_BETWEEN_REMOVALS_S: Final = 0.05
 
 Subject: TypeAlias = tuple[str, str]
 """A namespace and an agent, or "" for all of its agents."""
@@ -115,88 +108,3 @@ class PassOnTask:
                     await self._log.submit(PassOnChanges(self._log.unix_ms()), _SUBMIT_TIMEOUT_S, RunsResult)
                 except TallystickError:  # The leader has changed, or the disk is full. Both are logged elsewhere.
                     await asyncio.sleep(_PASS_ON_AGAIN_S)
-
-
-class RunRemovalTask:
-    """Background task that removes ended runs, their output and taken messages once they are old enough."""
-
-    def __init__(
-        self, log: ReplicatedLog, tables: SqlWorkflowTables, changes: WorkflowChanges, runs_s: float, output_s: float
-    ) -> None:
-        self._log = log
-        self._tables = tables
-        self._changes = changes
-        self._runs_ms, self._output_ms = round(runs_s * 1000), round(min(runs_s, output_s) * 1000)
-
-    async def run(self) -> None:
-        """Remove until cancelled."""
-        await self._changes.tables_exist.wait()
-        while True:
-            left_ms = self._log.read_or_stop(self._next_unix_ms) - self._log.unix_ms()
-            await asyncio.sleep(max(1.0, left_ms / 1000) if left_ms >= 0 else await self._remove())
-
-    def _next_unix_ms(self) -> int:
-        """Return when something is to be removed. What ends from now on is kept at least as long as output is."""
-        tables, now = self._tables, self._log.unix_ms()
-        return min(
-            [
-                now + self._output_ms,
-                *(run.ended_unix_ms + self._output_ms for run in tables.ended(now, 1, with_output=True)),
-                *(run.ended_unix_ms + self._runs_ms for run in tables.ended(now, 1)),
-                *(message.taken_unix_ms + self._runs_ms for message in tables.taken(now, 1)),
-            ]
-        )
-
-    async def _remove(self) -> float:
-        """Remove some rows if this node leads. Return the pause before the next look."""
-        now = self._log.removal_unix_ms()
-        if now is None or self._log.leading_term is None:
-            return _REMOVE_AGAIN_S
-        if self._log.read_or_stop(self._next_unix_ms) >= now:  # The time for removals can lag behind.
-            return 1.0
-        command = RemoveEndedRuns(now, max(0, now - self._runs_ms), max(0, now - self._output_ms))
-        try:
-            await self._log.submit(command, _SUBMIT_TIMEOUT_S, RunsResult)
-        except TallystickError as error:
-            log.info("could not remove ended runs; retrying", extra={"event": "runs_not_removed", "why": str(error)})
-            return _REMOVE_AGAIN_S
-        return _BETWEEN_REMOVALS_S
-
-
-def next_time_unix_ms(cron: str, timezone: str, after_unix_ms: int) -> int:
-    """Return the first time of a schedule after another time.
-
-    Raises:
-        Invalid: the cron text or the time zone is not valid, or the schedule has no further time.
-    """
-    # Imported here, so that a node without schedules starts without them.
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
-    from cronsim import CronSim, CronSimError
-
-    try:
-        zone = ZoneInfo(timezone) if timezone.upper() not in ("", "UTC") else UTC
-    except (ZoneInfoNotFoundError, ValueError, OSError):
-        text = f"{timezone[:60]!r} is not a time zone; write one such as 'Europe/Berlin'"
-        raise Invalid(text, metadata={"field": "timezone"}) from None
-    try:
-        times = CronSim(_NICKNAMES.get(cron.strip().lower(), cron), datetime.fromtimestamp(after_unix_ms // 1000, zone))
-        # In the hour that a change of the clocks repeats, the first time can be in the past.
-        return next(unix_ms for time in times if (unix_ms := round(time.timestamp() * 1000)) > after_unix_ms)
-    except (CronSimError, StopIteration, ValueError, OverflowError) as error:
-        why = str(error).lower() or "it has no further time"
-        text = (
-            f"{cron[:60]!r} is not a schedule ({why}); write minute, hour, day, month and weekday, as in '0 9 * * MON'"
-        )
-        raise Invalid(text, metadata={"field": "cron"}) from None
-
-
-_NICKNAMES: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
