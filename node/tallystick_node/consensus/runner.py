@@ -25,6 +25,7 @@ from tallystick_node.consensus.members import Member, Members
 from tallystick_node.consensus.proposals import Applied, Refused
 from tallystick_node.consensus.replica import Outcome, Replica
 from tallystick_node.consensus.sync_thread import SyncRunner, SyncThread
+from tallystick_node.host import periodic
 from tallystick_node.storage.errors import DiskFullError
 from tallystick_node.storage.journal.journal import Flush, Journal
 
@@ -286,7 +287,7 @@ class Runner(Generic[Result]):
     async def run(self, transport: Transport) -> None:
         """Step the replica until `stop` is called. Raise any error after which the node must not continue."""
         self._transport = transport
-        sweeping = asyncio.create_task(self._fail_expired())
+        self._fail_expired()
         try:
             with self._open_syncer() as syncer:
                 while not self._stopping:
@@ -294,7 +295,6 @@ class Runner(Generic[Result]):
                     await self._cycle(syncer)
         finally:
             self._stopping = True
-            sweeping.cancel()
             self._callers.fail_all()
             if self._reader is not None and not self._reader.done():
                 self._reader.set_exception(self._unavailable_error())
@@ -371,14 +371,14 @@ class Runner(Generic[Result]):
             return
         longest_s = _SINGLE_WAIT_S if self._replica.leads_alone else _MAX_WAIT_S
         wait_s = min(max(self._replica.next_deadline_s - self._clock(), 0.001), longest_s)
-        timer = asyncio.get_running_loop().call_later(wait_s, self._wake.set)
+        timer = asyncio.get_running_loop().call_later(wait_s, periodic.Tick(self._wake.set))
         await self._wake.wait()
         timer.cancel()
         self._wake.clear()
 
-    async def _fail_expired(self) -> None:
-        while True:
-            await asyncio.sleep(_SWEEP_EVERY_S)
+    def _fail_expired(self) -> None:
+        if not self._stopping:
+            asyncio.get_running_loop().call_later(_SWEEP_EVERY_S, periodic.Tick(self._fail_expired))
             self._callers.fail_expired()
 
     def _send(self, messages: list[tuple[str, RaftMessage]]) -> None:

@@ -25,6 +25,7 @@ from tallystick_node.core.schemas import SchemaEvent
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.teams import TeamCheckpointDeletedEvent, TeamCheckpointEvent
 from tallystick_node.core.workflows.records import WorkflowEvent
+from tallystick_node.host import periodic
 from tallystick_node.storage.state.events import event_bytes
 
 MARK_AFTER_EVENTS: Final = 10_000
@@ -273,7 +274,7 @@ class Feed:
     async def _wait(self, wanted: EventFilter, cursor: int, ends_s: float) -> int:
         """Wait for a matching event until `ends_s`. Return the cursor at which to continue."""
         waiter = self._waiters.add(wanted)
-        timer = asyncio.get_running_loop().call_at(ends_s, self._time_out, waiter)
+        timer = asyncio.get_running_loop().call_at(ends_s, periodic.Tick(self._time_out), waiter)
         try:
             return max(cursor, await waiter)
         finally:

@@ -23,6 +23,7 @@ from tallystick._rpc.cancellation import raise_if_cancelled
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.consensus.members import FIRST_VERSION
+from tallystick_node.host import periodic
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import LinkCounters, Refusal
 from tallystick_node.peers.grpc_setup import (
@@ -139,7 +140,7 @@ class PeerLink:
                 why = await self._dial(channel)
                 raise_if_cancelled()
                 self._log_failure(why)
-                await asyncio.sleep(self._backoff.next_s())
+                await periodic.sleep(self._backoff.next_s(), peer_id=self.peer_id)
         finally:
             await channel.close(None)
 
@@ -166,7 +167,7 @@ class PeerLink:
     async def _wait_accepted(self, call: grpc.aio.StreamStreamCall[bytes, LinkStatus]) -> LinkStatus | str:
         """Wait until the peer accepts the stream. Return its status, or the reason why the link failed."""
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with periodic.timeout(HANDSHAKE_S, peer_id=self.peer_id):
                 status = await call.read()
         except TimeoutError:
             return f"no answer within {HANDSHAKE_S} s"

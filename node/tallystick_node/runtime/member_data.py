@@ -16,6 +16,7 @@ from typing import Final
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.members import Members, from_proto
 from tallystick_node.consensus.replica import Replica
+from tallystick_node.host import periodic
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.counters import Refusal
 from tallystick_node.peers.identity import LocalNode
@@ -101,7 +102,7 @@ class MemberData:
         """Save the positions, send them to the others if this node leads, and watch for refusals, until cancelled."""
         keep_s = self._host.clock() + KEEP_EVERY_S
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await periodic.sleep(_LOOK_EVERY_S)
             self._check_own_data(links)
             if self._host.clock() >= keep_s:
                 keep_s = self._host.clock() + KEEP_EVERY_S

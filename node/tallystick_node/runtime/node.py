@@ -25,6 +25,7 @@ from tallystick_node.config.values import NodeConfig
 from tallystick_node.consensus.members import Members
 from tallystick_node.consensus.replica_digests import ReplicaDivergedError
 from tallystick_node.consensus.tuning import Tuning
+from tallystick_node.host import periodic
 from tallystick_node.host.interface import Host
 from tallystick_node.joining.calls import serve_join
 from tallystick_node.joining.empty_node import EmptyNode, Start
@@ -264,7 +265,7 @@ class Node:
         """Sync the state database regularly, on a thread. The journal keeps all entries that are not synced yet."""
         is_full, failure = False, ""
         while True:
-            await asyncio.sleep(_CHECKPOINT_EVERY_S)
+            await periodic.sleep(_CHECKPOINT_EVERY_S)
             if not self._parts.database.needs_checkpoint:
                 continue
             with contextlib.suppress(DiskFullError):  # a checkpoint may free space; any other failure stops the node
@@ -302,7 +303,7 @@ class Node:
             self._parts.read_gate.look()
             self._parts.directory.check_removals(self._parts.replica.decided_members)
             self._parts.directory.check_strangers()
-            await asyncio.sleep(_CHECK_EVERY_S)
+            await periodic.sleep(_CHECK_EVERY_S)
 
 
 def tuning_of(config: NodeConfig) -> Tuning:

@@ -23,6 +23,7 @@ from tallystick.errors import TallystickError
 from tallystick_node.core.leases import ExpireLease, LeaseRecord
 from tallystick_node.core.types import Target
 from tallystick_node.encoding.commands import batch_commands, encode_command
+from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.leases import LeaseQueries
 
@@ -80,7 +81,7 @@ class LeaseExpiryTask:
     async def run(self) -> None:
         """Check leases until cancelled."""
         while True:
-            await asyncio.sleep(TICK_S)
+            await periodic.sleep(TICK_S)
             await self.expire_due()
 
     async def expire_due(self) -> None:

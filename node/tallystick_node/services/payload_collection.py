@@ -15,6 +15,7 @@ from tallystick.errors import TallystickError
 from tallystick_node.core.limits import COLLECTED_AT_ONCE
 from tallystick_node.core.payloads import CollectPayloads
 from tallystick_node.encoding.commands import encode_command
+from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.payloads import PayloadQueries
 
@@ -48,7 +49,7 @@ class PayloadCollectionTask:
     async def run(self) -> None:
         """Check for unused payloads until cancelled."""
         while True:
-            await asyncio.sleep(min(LOOK_EVERY_S, self._grace_s / 4))
+            await periodic.sleep(min(LOOK_EVERY_S, self._grace_s / 4), "payloads")
             await self.collect()
 
     async def collect(self) -> None:

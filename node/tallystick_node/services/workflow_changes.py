@@ -10,6 +10,7 @@ from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick_node.core.state_machine import Event
 from tallystick_node.core.workflows.records import WorkflowEvent
 from tallystick_node.core.workflows.runs import PassOnChanges, RunsResult
+from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.storage.state.workflows import SqlWorkflowTables
 
@@ -61,8 +62,8 @@ class WorkflowChanges:
         changed: asyncio.Future[None] = loop.create_future()
         waiting = self._waiting.setdefault(subject, {})
         waiting[changed] = None
-        timers = [loop.call_later(0 if self._is_closed else PROGRESS_S, _resolve, changed)]
-        if due_in_s is not None:  # The simulation may skip the timer above, which names its future, but not this one.
+        timers = [loop.call_later(0 if self._is_closed else PROGRESS_S, periodic.Tick(_resolve), changed)]
+        if due_in_s is not None:
             timers.append(loop.call_later(due_in_s, lambda: _resolve(changed)))
         try:
             await changed

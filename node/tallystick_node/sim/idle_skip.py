@@ -17,7 +17,6 @@ import bisect
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
-from types import FrameType
 from typing import Any, Final, cast
 
 from tallystick._rpc.calls import Calls
@@ -26,30 +25,18 @@ from tallystick.contexts.leader_contact import Contact, LeaderContacts
 from tallystick.errors import TallystickError
 from tallystick.leases.lease import Lease
 from tallystick.leases.renewals import Renewals
-from tallystick_node.consensus.runner import Runner
-from tallystick_node.contexts.hub.hub import DocumentHub
-from tallystick_node.contexts.replication.anti_entropy import AntiEntropy
-from tallystick_node.contexts.replication.outgoing_stream import ContextLink
-from tallystick_node.contexts.services.epoch_compaction import StaleSealTask
-from tallystick_node.contexts.services.reconciler import ContextReconciler
-from tallystick_node.contexts.worker.supervisor import Supervisor
 from tallystick_node.core.types import LogRecord
-from tallystick_node.feed.feed import Feed
-from tallystick_node.peers.link import PeerLink
-from tallystick_node.runtime.member_data import MemberData
+from tallystick_node.host.periodic import Tick
 from tallystick_node.runtime.node import Node
-from tallystick_node.services.lease_expiry import LeaseExpiryTask
-from tallystick_node.services.payload_collection import LOOK_EVERY_S, PayloadCollectionTask
+from tallystick_node.services.payload_collection import LOOK_EVERY_S
 from tallystick_node.services.retention.plan import Plan, is_bounded
-from tallystick_node.services.retention.task import RetentionTask
-from tallystick_node.services.workflow_changes import WorkflowChanges
 from tallystick_node.sim.channel import SimChannel
 from tallystick_node.sim.clients import SimEnvironment
 from tallystick_node.sim.host import QUICK_SYNC_S, SimHost, SimMachine
 from tallystick_node.sim.loop import ScheduledCall, SimLoop, State
 from tallystick_node.sim.network import Network
 from tallystick_node.sim.node import SimNode
-from tallystick_node.sim.time_limit import TimeLimit, frames_of, is_in_simulation
+from tallystick_node.sim.time_limit import TimeLimit, frames_of
 
 QUIET_S: Final = 6.0
 """Time without a change before a skip: longer than the interval of any regular check, and than three elections."""
@@ -308,45 +295,13 @@ def _finish(planning: Coroutine[Any, None, Plan]) -> Plan:
     raise AssertionError("planning a removal waited for something")
 
 
-# Timers are recognized by the code of the function that waits for them.
+_PERIODIC: Final = {"retention": IdleNode.retention, "payloads": IdleNode.payload_collection}
 
-_CHECKS: Final = frozenset(
-    function.__code__
-    for function in (
-        Runner._sleep,
-        Runner._fail_expired,
-        Node._sync_state_regularly,
-        Node._check_regularly,
-        MemberData.run,
-        LeaseExpiryTask.run,
-        Feed._wait,
-        WorkflowChanges.wait,
-        DocumentHub.run,
-        AntiEntropy.run,
-        ContextReconciler.run,
-        StaleSealTask.run,
-        Supervisor._until_end,
-    )
-)
-"""Functions that wait for a regular check, which finds nothing while `IdleNode.is_idle` holds and no lease is due."""
-
-_RECONNECTS: Final = frozenset(
-    function.__code__
-    for function in (PeerLink.run, PeerLink._wait_accepted, ContextLink.run, ContextLink._wait_accepted)
-)
-"""Functions that wait for the next attempt to reach a peer, or for its end."""
-
+# A node marks its timers with `Tick`. Those of a client are recognized by the function that waits for them.
 _RENEWS: Final = Lease._renew_until_lost.__code__
-
-_PERIODIC: Final = {
-    RetentionTask._run.__code__: IdleNode.retention,
-    PayloadCollectionTask.run.__code__: IdleNode.payload_collection,
-}
-
 _SENDS: Final = Renewals._renew_together.__code__
 _RETRIES: Final = Calls._unary.__code__
 _CONNECTS: Final = Endpoint.connect.__code__
-
 _CHECKS_CONTACT: Final = LeaderContacts.until_better_node.__code__
 
 
@@ -390,19 +345,16 @@ def _sort_timers(
             isinstance(owner, SimChannel) and is_unreachable(owner._place, owner._address.rpartition(":")[0])
         ):
             found.repeating.append(timer)
+        elif process is not None and isinstance(tick := timer.callback, Tick):
+            if tick.job in _PERIODIC:
+                found.periodic[timer] = _PERIODIC[tick.job](nodes[process.name])
+            else:
+                finds_nothing = tick.peer_id is None or is_unreachable(process.name, tick.peer_id)
+                (found.repeating if finds_nothing else found.waking).append(timer)
         elif (task := _task_woken_by(timer, tasks)) is None:
             found.others.append(timer)
-        elif (frame := _frame_of(timer, task)) is None:
-            found.waking.append(timer)
-        elif process is None:
-            will_renew = frame.f_code is _RENEWS and not is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
-            (found.renewals if will_renew else found.waking).append(timer)
-        elif frame.f_code in _PERIODIC:
-            found.periodic[timer] = _PERIODIC[frame.f_code](nodes[process.name])
-        elif frame.f_code in _CHECKS or (
-            frame.f_code in _RECONNECTS and is_unreachable(process.name, frame.f_locals["self"].peer_id)
-        ):
-            found.repeating.append(timer)
+        elif process is None and _will_renew(task, is_unreachable):
+            found.renewals.append(timer)
         else:
             found.waking.append(timer)
     return found
@@ -421,12 +373,12 @@ def _task_woken_by(timer: ScheduledCall, tasks: Mapping[object, asyncio.Task[Any
     return next((tasks.get(future) for future in futures if isinstance(future, asyncio.Future)), None)
 
 
-def _frame_of(timer: ScheduledCall, task: asyncio.Task[Any]) -> FrameType | None:
-    """Return the innermost frame outside the simulation, or None for a timeout that another may have set."""
-    frames = [frame for frame in frames_of(task) if not is_in_simulation(frame)]
-    if not frames or (_is_timeout(timer) and frames[-1].f_code not in _RECONNECTS):
-        return None
-    return frames[-1]
+def _will_renew(task: asyncio.Task[Any], is_unreachable: Callable[[str, str], bool]) -> bool:
+    """Return whether a task sleeps until it renews a lease, and can reach a node."""
+    return any(
+        frame.f_code is _RENEWS and not is_cut_off(frame.f_locals["self"]._calls, is_unreachable)
+        for frame in frames_of(task)[-1:]
+    )
 
 
 def _is_timeout(timer: ScheduledCall) -> bool:

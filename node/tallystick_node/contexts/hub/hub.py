@@ -30,6 +30,7 @@ from tallystick_node.contexts.hub.subscribers import Subscribers, Subscription, 
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.interfaces import DocumentWorker, LogCoverage, NoCoverage, OnEarly
 from tallystick_node.contexts.limits import PART_BYTES
+from tallystick_node.host import periodic
 
 _log: Final = logging.getLogger(__name__)
 
@@ -270,7 +271,7 @@ class DocumentHub:
     async def run(self) -> None:
         """Expire presence data and count documents until cancelled."""
         for second in itertools.count():
-            await asyncio.sleep(1.0)
+            await periodic.sleep(1.0)
             self.presence.expire()
             self.acks.check_waiting()
             if second % COUNT_EVERY_S == 0 and self.is_up:

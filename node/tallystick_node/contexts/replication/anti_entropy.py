@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from tallystick.peer.v1.peer_pb2 import CompareContextsReply, CompareContextsReq
 from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.replication.limits import COMPARE_EVERY_S, COMPARE_TIMEOUT_S, COMPARED_DOCUMENTS
 from tallystick_node.contexts.services.document_comparison import Compare, find_differences
+from tallystick_node.host import periodic
 from tallystick_node.peers.grpc_setup import COMPARE_METHOD, PEER_SERVICE
 from tallystick_node.peers.identity import LocalNode, to_metadata
 from tallystick_node.peers.refusals import describe
@@ -71,7 +71,7 @@ class AntiEntropy:
     async def run(self) -> None:
         """Compare at intervals until cancelled."""
         while True:
-            await asyncio.sleep(COMPARE_EVERY_S * self._rng.uniform(0.75, 1.25))
+            await periodic.sleep(COMPARE_EVERY_S * self._rng.uniform(0.75, 1.25))
             try:
                 await self.compare()
             except TallystickError as error:

@@ -36,6 +36,7 @@ from tallystick_node.contexts.replication.limits import (
     PARTS_QUEUED,
 )
 from tallystick_node.contexts.replication.outgoing_queue import OutgoingQueue
+from tallystick_node.host import periodic
 from tallystick_node.host.interface import Host
 from tallystick_node.peers.grpc_setup import BACKOFF_MAX_S, CONTEXT_LINK_METHOD, PEER_SERVICE, Backoff
 from tallystick_node.peers.identity import LocalNode, to_metadata
@@ -124,7 +125,7 @@ class ContextLink:
                 self.last_failure = why
                 extra = {"event": "context_link_down", "peer_id": self.peer_id, "why": why}
                 _log.info("cannot exchange edits with a peer", extra=extra)
-            await asyncio.sleep(self._backoff.next_s())
+            await periodic.sleep(self._backoff.next_s(), peer_id=self.peer_id)
 
     async def _dial(self, channel: grpc.aio.Channel) -> str:
         method: grpc.aio.StreamStreamMultiCallable[bytes, ContextReply] = channel.stream_stream(
@@ -146,7 +147,7 @@ class ContextLink:
     async def _wait_accepted(self, call: grpc.aio.StreamStreamCall[bytes, ContextReply]) -> ContextReply | str:
         """Wait for the peer to accept the stream; return its reply or an error text."""
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with periodic.timeout(HANDSHAKE_S, peer_id=self.peer_id):
                 reply = await call.read()
         except TimeoutError:
             return f"no answer within {HANDSHAKE_S} s"

@@ -32,6 +32,7 @@ from tallystick_node.contexts.interfaces import Comparison
 from tallystick_node.contexts.limits import BASE_BYTES
 from tallystick_node.contexts.services.registry import ContextRegistry, key_digest
 from tallystick_node.core.contexts import ContextChange, ContextEvent, ContextRecord
+from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import Consistency, ReadOptions
 from tallystick_node.versions import Since
 
@@ -291,7 +292,7 @@ class StaleSealTask:
     async def run(self) -> None:
         """Check periodically until cancelled."""
         while True:
-            await asyncio.sleep(_WATCH_EVERY_S)
+            await periodic.sleep(_WATCH_EVERY_S)
             if self._needs_look:
                 await self._scan()
             if self._leads():

@@ -20,6 +20,7 @@ from tallystick_node.contexts.ids import ContextId
 from tallystick_node.contexts.services.limits import LOOK_PAGE, RECORDS_CACHED, RETRY_EVERY_S
 from tallystick_node.contexts.services.registry import ContextRegistry
 from tallystick_node.core.contexts import FIRST_EPOCH, ContextChange, ContextEvent, ContextRecord
+from tallystick_node.host import periodic
 
 log = logging.getLogger(__name__)
 
@@ -135,7 +136,7 @@ class ContextReconciler:
     async def run(self) -> None:
         """Run a full comparison whenever one is needed, until cancelled."""
         while True:
-            await asyncio.sleep(RETRY_EVERY_S)
+            await periodic.sleep(RETRY_EVERY_S)
             if not (self._hub.worker_tasks.needs_full_scan and self._hub.is_up):
                 continue
             self._hub.worker_tasks.needs_full_scan = False

@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -31,6 +32,7 @@ from tallystick_node.contexts.worker.main import DISK_FAILED, READY_ID
 from tallystick_node.contexts.worker.request_queue import RequestQueue
 from tallystick_node.contexts.worker.update_quarantine import UpdateQuarantine
 from tallystick_node.contexts.worker.worker_process import MakeRunning, WorkerProcess, WorkerSubprocess
+from tallystick_node.host import periodic
 from tallystick_node.host.system import is_hardened
 from tallystick_node.storage.encryption.data_keys import DataKeys
 from tallystick_node.storage.encryption.errors import KeyringMissingError
@@ -210,7 +212,9 @@ class Supervisor:
         """Watch the worker until it ends. Return whether it was killed because it used CPU time without responding."""
         answered, silent_looks, cpu_s = self._line.answered, 0, child.cpu_s()
         while not child.ended.done():
-            await asyncio.wait((child.ended,), timeout=self._silent_s / _LOOKS)
+            with contextlib.suppress(TimeoutError):
+                async with periodic.timeout(self._silent_s / _LOOKS):
+                    await asyncio.wait((child.ended,))
             # Count checks, not seconds: if the node itself was paused, the worker must not appear silent.
             if answered != self._line.answered or not self._line.is_in_flight:
                 answered, silent_looks, cpu_s = self._line.answered, 0, child.cpu_s()

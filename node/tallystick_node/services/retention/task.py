@@ -22,6 +22,7 @@ from tallystick.errors import NoLeader, NotFound, Overloaded, Refused, Tallystic
 from tallystick_node.access.active_rules import without_recheck
 from tallystick_node.core.retention import CompactLog, CompactResult, RetentionPolicy
 from tallystick_node.core.types import LogRecord, Target
+from tallystick_node.host import periodic
 from tallystick_node.services.replicated_log import ReplicatedLog
 from tallystick_node.services.retention.archive.base import ArchiveError
 from tallystick_node.services.retention.archive.writer import ArchiveWriter
@@ -162,7 +163,7 @@ class RetentionTask:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(self._every_s)
+            await periodic.sleep(self._every_s, "retention")
             if self._log.leading_term is not None:
                 try:
                     await self.run_all()
