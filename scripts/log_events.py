@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 NODE: Final = Path(__file__).resolve().parent.parent / "node" / "tallystick_node"
+SHARED: Final = NODE.parent.parent / "client" / "tallystick" / "_util" / "long_lived.py"
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 _LEVEL_OF: Final = {**{level: level for level in LEVELS}, "exception": "error"}
 
@@ -85,6 +86,7 @@ MEANINGS: Final = {
     "snapshot_sending": "`peer_id` is too far behind for the journals, and is sent a copy of the state",
     "snapshot_sent": "The copy of the state was sent",
     "state_put_aside": "The state was damaged and renamed to `path`; a copy is downloaded from a peer",
+    "task_restarted": "The background task in the message was cancelled unexpectedly, and restarts. Please report it",
     "test_machine": "`TALLYSTICK_TEST_MACHINE` is set, so the test kit can change the clock and the disk of this node. "
     "Remove the variable outside of tests",
     "test_machine_changed": "The test kit set the offset of the wall clock, or the limit of the journal's size",
@@ -130,7 +132,7 @@ def rows() -> Iterator[tuple[str, str, str]]:
 def find_events() -> dict[str, Event]:
     """All events of the node, but for those of the simulation."""
     found: dict[str, Event] = {}
-    for path in sorted(NODE.rglob("*.py")):
+    for path in [*sorted(NODE.rglob("*.py")), SHARED]:
         if path.is_relative_to(NODE / "sim"):
             continue
         for function in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):

@@ -73,6 +73,10 @@ class LongLivedTasks:
         if (task := self._current.pop(name, None)) is not None:
             task.cancel()
 
+    async def wait(self, name: str) -> None:
+        """Wait for the end of a task that was told to return."""
+        await asyncio.wait([self._current[name]])
+
     @property
     def _is_running(self) -> bool:
         # A loop that closes cancels the owner together with its tasks, and so does the group when a task fails.
@@ -82,19 +86,20 @@ class LongLivedTasks:
         earlier = [each for each in self._unfinished if each.get_name() == name]
         task = self._current[name] = self._group.create_task(_run(self._wanted[name][0], earlier, pause_s), name=name)
         self._unfinished.add(task)
+        task.add_done_callback(self._unfinished.remove)
         task.add_done_callback(partial(self._on_end, name))
 
     def _on_end(self, name: str, task: asyncio.Task[None]) -> None:
-        self._unfinished.remove(task)
-        if self._is_running and self._current.get(name) is task and (task.cancelled() or task.cancelling()):
-            _, restarts = self._wanted[name]
-            if restarts:
-                log.warning(
-                    "task %r was cancelled unexpectedly; restarting it", name, extra={"event": "task_restarted"}
-                )
-                self._create(name, _RESTART_AFTER_S)
-            else:
-                self._group.create_task(_fail(name))
+        if self._current.get(name) is not task or not (task.cancelled() or task.cancelling()):
+            return
+        _, restarts = self._wanted[name]
+        if not self._is_running:  # The block is about to end, unless a timeout within it has cancelled the owner.
+            task.get_loop().call_later(_RESTART_AFTER_S, self._on_end, name, task)
+        elif restarts:
+            log.warning("task %r was cancelled unexpectedly; restarting it", name, extra={"event": "task_restarted"})
+            self._create(name, _RESTART_AFTER_S)
+        else:
+            self._group.create_task(_fail(name))
 
 
 async def _run(work: _Work, earlier: list[asyncio.Task[None]], pause_s: float) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import cluster_pb2
 from tallystick.worker.v1 import worker_pb2
@@ -133,21 +134,19 @@ class ContextRuntime:
         """Run until cancelled, then answer the requests that were already accepted.
 
         Raises:
-            StorageError: the documents cannot be opened, and the node must stop.
+            ExceptionGroup: with a `StorageError` if the documents cannot be opened. The node must stop.
         """
-        documents = asyncio.create_task(self.documents.run(), name="documents")
-        following = asyncio.create_task(self._follow(), name="contexts")
-        try:
-            await asyncio.wait((documents, following), return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            following.cancel()
-            await asyncio.gather(following, return_exceptions=True)
-            await self.hub.close()
-            documents.cancel()
-            await asyncio.gather(documents, return_exceptions=True)
-        for task in (documents, following):
-            if not task.cancelled():
-                task.result()
+        users = LongLivedTasks()
+        if self._is_held:
+            users.start("merged contexts", self.merged.run)
+            users.start("exchange", self.exchange.run, restarts=True)
+            users.start("seals", self._seals.run)
+        async with LongLivedTasks() as tasks:
+            tasks.start("documents", self.documents.run)  # it ends last, since it answers the accepted requests
+            try:
+                await users.run()
+            finally:
+                await self.hub.close()
 
     async def fetch_edits(self, within_s: float) -> None:
         """Fetch the edits that other voters have and this node lacks. Raises as `replication.fetching.fetch_edits`."""
@@ -162,15 +161,6 @@ class ContextRuntime:
     def stop_streams(self) -> None:
         """End all open document streams with STOPPING, since the node stops accepting calls."""
         self.hub.audience.stop()
-
-    async def _follow(self) -> None:
-        if self._is_held:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self.merged.run(), name="merged contexts")
-                tasks.create_task(self.exchange.run(), name="exchange")
-                tasks.create_task(self._seals.run(), name="seals")
-        else:
-            await asyncio.Event().wait()
 
 
 class _ReplicationListener:

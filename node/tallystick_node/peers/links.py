@@ -7,10 +7,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick.peer.v1.peer_pb2 import LinkStatus, RaftMessage
 from tallystick_node.consensus.interfaces import Receiver
 from tallystick_node.consensus.members import FIRST_VERSION, Members
@@ -63,8 +63,7 @@ class PeerLinks:
         self._host = host
         self._version = version
         self._links: dict[str, PeerLink] = {}
-        self._tasks: dict[asyncio.Task[None], PeerLink] = {}  # also of links that are ending
-        self._group: asyncio.TaskGroup | None = None
+        self._tasks = LongLivedTasks()
         self.dropped = 0
         self.update(members)
 
@@ -121,26 +120,18 @@ class PeerLinks:
             for peer_id, link in self._links.items()
             if wanted.get(peer_id) != link.endpoint or (link.is_connected and (reconnects or link.is_too_old))
         }
-        for peer_id, link in ended.items():
+        for peer_id in ended:
             del self._links[peer_id]
-            for task, held in self._tasks.items():
-                if held is link:
-                    task.cancel()
+            self._tasks.cancel(f"peer link to {peer_id}")
         for peer_id, endpoint in wanted.items():
             if peer_id not in self._links:
                 before = ended.get(peer_id)
                 self._links[peer_id] = self._make_link(peer_id, endpoint, before.counters if before else None)
-                self._start_link(self._links[peer_id])
+                self._tasks.start(f"peer link to {peer_id}", self._links[peer_id].run, restarts=True)
 
     async def run(self) -> None:
         """Keep all links open until cancelled. An exception of the receiver ends all links, and is raised here."""
-        try:
-            async with asyncio.TaskGroup() as self._group:
-                for link in self._links.values():
-                    self._start_link(link)
-                await asyncio.get_running_loop().create_future()  # wait until cancelled
-        finally:
-            self._group = None
+        await self._tasks.run()
 
     def _make_link(self, peer_id: str, endpoint: str, counters: LinkCounters | None) -> PeerLink:
         return PeerLink(
@@ -155,20 +146,6 @@ class PeerLinks:
             host=self._host,
             version=self._version,
         )
-
-    def _start_link(self, link: PeerLink) -> None:
-        if self._group is None:
-            return  # `run` starts it
-        before = {task for task, held in self._tasks.items() if held.peer_id == link.peer_id}
-        task = self._group.create_task(_block_peer(link, before), name=f"peer link to {link.peer_id}")
-        self._tasks[task] = link
-        task.add_done_callback(self._tasks.pop)
-
-
-async def _block_peer(link: PeerLink, before: set[asyncio.Task[None]]) -> None:
-    if before:
-        await asyncio.wait(before)
-    await link.run()
 
 
 class _LinkTargets(Protocol):

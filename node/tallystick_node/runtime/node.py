@@ -1,6 +1,7 @@
 """Run and stop a node.
 
-The first background task that fails stops the node, and `Node.run` raises its exception.
+The first background task that fails stops the node, and `Node.run` raises its exception. So does a stray cancel of a
+task that cannot be restarted.
 """
 
 from __future__ import annotations
@@ -10,11 +11,13 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
 import grpc
 
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick._util.shield import shield
 from tallystick.errors import NoLeader
 from tallystick.peer.v1.peer_pb2 import RaftMessage
@@ -126,38 +129,14 @@ class Node:
         if self._parts.replica.members.get(self._config.node_id) is None and not self._config.auto_join:
             log.info("waiting to be added to the cluster", extra={"event": "waiting_to_join"})
         try:
-            async with asyncio.TaskGroup() as tasks:
-                running = [
-                    tasks.create_task(self._parts.links.run(), name="links"),
-                    tasks.create_task(self._parts.contexts.run(), name="sharing"),
-                    tasks.create_task(self._parts.lease_expiry.run(), name="leases"),
-                    tasks.create_task(self._parts.payload_collection.run(), name="payloads"),
-                    tasks.create_task(self._parts.run_removal.run(), name="runs"),
-                    tasks.create_task(self._parts.run_changes.run(), name="run changes"),
-                    tasks.create_task(self._parts.retention_task.run(), name="retention"),
-                    tasks.create_task(self._sync_state_regularly(), name="checkpoints"),
-                    tasks.create_task(self._check_regularly(), name="look around"),
-                    tasks.create_task(self._parts.catch_up.run(), name="catch up"),
-                    tasks.create_task(self._parts.member_data.run(self._parts.links), name="member data"),
-                    tasks.create_task(self._until_fatal(), name="until fatal"),
-                    tasks.create_task(self._parts.erased_files.run(), name="erased files"),
-                    tasks.create_task(self._parts.read_gate.run(), name="read gate"),
-                ]
-                if self._config.health_address is not None:
-                    running.append(tasks.create_task(self._parts.readiness.run(), name="readiness"))
-                if (jwts := self._parts.authenticator.jwts) is not None:
-                    running.append(tasks.create_task(jwts.keys.run(), name="jwt keys"))
-                if self._config.auto_join:
-                    running.append(tasks.create_task(self._parts.auto_join.run(), name="auto join"))
-                consensus = tasks.create_task(self._parts.runner.run(self), name="consensus")
-                await self._wait_stop_or_failure(consensus)
+            async with LongLivedTasks() as tasks:
+                self._start_tasks(tasks)
+                await self._stopping.wait()
                 await self._transfer_leadership()
                 await self._close_clients()
                 self._parts.runner.stop()
-                await consensus
+                await tasks.wait("consensus")
                 await self._parts.member_data.save()
-                for task in running:
-                    task.cancel()
         except* ReplicaDivergedError as group:
             self._quarantine(group)
             check_not_quarantined(self._config.data_folder)  # raises the same error as every later start
@@ -172,10 +151,29 @@ class Node:
             await self._parts.clients.stop(0)
             log.info("node stopped", extra={"event": "node_stopped", "node_id": self._config.node_id})
 
-    async def _wait_stop_or_failure(self, consensus: asyncio.Task[None]) -> None:
-        stopping = asyncio.ensure_future(self._stopping.wait())
-        await asyncio.wait((stopping, consensus), return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
+    def _start_tasks(self, tasks: LongLivedTasks) -> None:
+        parts = self._parts
+        tasks.start("links", parts.links.run, restarts=True)
+        tasks.start("sharing", parts.contexts.run)
+        tasks.start("leases", parts.lease_expiry.run)
+        tasks.start("payloads", parts.payload_collection.run, restarts=True)
+        tasks.start("runs", parts.run_removal.run, restarts=True)
+        tasks.start("run changes", parts.run_changes.run, restarts=True)
+        tasks.start("retention", parts.retention_task.run, restarts=True)
+        tasks.start("checkpoints", self._sync_state_regularly)
+        tasks.start("look around", self._check_regularly, restarts=True)
+        tasks.start("catch up", parts.catch_up.run)
+        tasks.start("member data", partial(parts.member_data.run, parts.links))
+        tasks.start("until fatal", partial(shield, self._fatal), restarts=True)
+        tasks.start("erased files", parts.erased_files.run)
+        tasks.start("read gate", parts.read_gate.run)
+        if self._config.health_address is not None:
+            tasks.start("readiness", parts.readiness.run)
+        if (jwts := parts.authenticator.jwts) is not None:
+            tasks.start("jwt keys", jwts.keys.run)
+        if self._config.auto_join:
+            tasks.start("auto join", parts.auto_join.run, restarts=True)
+        tasks.start("consensus", partial(parts.runner.run, self))
 
     async def _transfer_leadership(self) -> None:
         """Transfer leadership, so that the others need not wait for an election timeout."""
@@ -214,9 +212,6 @@ class Node:
     def _fail(self, error: StorageError) -> None:
         if not self._fatal.done():
             self._fatal.set_exception(error)
-
-    async def _until_fatal(self) -> None:
-        await shield(self._fatal)
 
     async def _close_clients(self) -> None:
         self._parts.feed.close()

@@ -63,6 +63,22 @@ def test_a_task_is_restarted_with_a_warning_and_a_pause(run, work, caplog):
     assert caplog.messages == ["task 'link' was cancelled unexpectedly; restarting it"] * 3
 
 
+def test_a_stray_cancel_is_noticed_while_a_timeout_cancels_the_owner(run, caplog):
+    async def main():
+        async with LongLivedTasks() as tasks:
+            tasks.start("link", raises_cancel, restarts=True)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    try:
+                        await forever()
+                    finally:
+                        await asyncio.sleep(0.1)
+            await asyncio.sleep(0.6)
+
+    run(main())
+    assert len(caplog.messages) == 1
+
+
 def test_a_replaced_task_cleans_up_before_the_next_one_begins(run, caplog):
     seen = []
 

@@ -11,11 +11,13 @@ import asyncio
 import itertools
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import grpc
 
 from tallystick._rpc.cancellation import raise_if_cancelled
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import Reason, TallystickError, Unavailable
 from tallystick.peer.v1 import maintenance_pb2, peer_pb2
 from tallystick.v1 import context_pb2
@@ -50,7 +52,6 @@ class _Peer:
         self.compare: Compare | None = None
         self.channel: grpc.aio.Channel | None = None
         self.anti_entropy: AntiEntropy | None = None
-        self.task: asyncio.Task[None] | None = None
 
 
 class ContextExchange:
@@ -73,7 +74,7 @@ class ContextExchange:
         self._credentials = credentials
         self._rng = random.Random(dependencies.host.random_bytes(16))
         self._peers: dict[str, _Peer] = {}
-        self._group: asyncio.TaskGroup | None = None
+        self._tasks = LongLivedTasks()
         self._worker = dependencies.worker_of()
         self.coverage: Final = Coverage(self._ask, dependencies.worker_of)
         handles = itertools.count(self._rng.getrandbits(62) + 1)
@@ -212,34 +213,20 @@ class ContextExchange:
         }
         self._servicer.update()
         ended = {peer_id: peer for peer_id, peer in self._peers.items() if wanted.get(peer_id) != peer.endpoint}
-        for peer_id, peer in ended.items():
+        for peer_id in ended:
             del self._peers[peer_id]
-            if peer.task is not None:
-                peer.task.cancel()
+            self._tasks.cancel(f"context link to {peer_id}")
         for peer_id, endpoint in wanted.items():
             if peer_id not in self._peers:
                 before = ended.get(peer_id)
-                self._peers[peer_id] = _Peer(endpoint, before.outbox if before else OutgoingQueue())
-                self._start_link(peer_id, self._peers[peer_id], before.task if before else None)
+                peer = self._peers[peer_id] = _Peer(endpoint, before.outbox if before else OutgoingQueue())
+                self._tasks.start(f"context link to {peer_id}", partial(self._run_link, peer_id, peer), restarts=True)
 
     async def run(self) -> None:
         """Hold the streams to all members until cancelled."""
-        try:
-            async with asyncio.TaskGroup() as self._group:
-                for peer_id, peer in self._peers.items():
-                    self._start_link(peer_id, peer)
-                await asyncio.get_running_loop().create_future()  # `update` adds and cancels tasks meanwhile
-        finally:
-            self._group = None
+        await self._tasks.run()
 
-    def _start_link(self, peer_id: str, peer: _Peer, before: asyncio.Task[None] | None = None) -> None:
-        if self._group is not None:  # else `run` will start it
-            holding = self._run_link(peer_id, peer, before)
-            peer.task = self._group.create_task(holding, name=f"context link to {peer_id}")
-
-    async def _run_link(self, peer_id: str, peer: _Peer, before: asyncio.Task[None] | None) -> None:
-        if before is not None:
-            await asyncio.wait({before})  # it still closes the shared outgoing queue
+    async def _run_link(self, peer_id: str, peer: _Peer) -> None:
         channel = open_channel(self._dependencies.host, peer_id, peer.endpoint, self._credentials)
         dialler = TCPDialler(peer_id, peer.endpoint, self._credentials, logs=False)  # the Raft link logs its failures
         peer.link = ContextLink(self._dependencies, peer_id, peer.outbox, dialler)
@@ -253,9 +240,9 @@ class ContextExchange:
             random.Random(self._rng.random()),
         )
         try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(peer.link.run(channel))
-                group.create_task(peer.anti_entropy.run())
+            async with LongLivedTasks() as tasks:
+                tasks.start(f"compare documents with {peer_id}", peer.anti_entropy.run, restarts=True)
+                await peer.link.run(channel)
         finally:
             peer.compare = peer.channel = None
             await channel.close(None)

@@ -171,10 +171,8 @@ class ContextLink:
             tcp.connection.receive = partial(self._on_acks, tcp)
         send = _over_grpc(call) if tcp is None else _over_tcp(tcp)
         ends = () if tcp is None else (tcp.wait_end(),)
-        tasks = [
-            asyncio.create_task(until)
-            for until in (self._read(call, diffs), self._write(send, diffs), diffs.run(), *ends)
-        ]
+        work = (self._read(call, diffs), self._write(send, diffs), *(diffs.run() for _ in range(DIFFS_AT_ONCE)), *ends)
+        tasks = [asyncio.create_task(each) for each in work]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             reasons = [task.result() for task in tasks if task in done]  # of all, so that no exception is lost
@@ -313,13 +311,7 @@ class Diffs:
         return not self._parts.empty()
 
     async def run(self) -> str:
-        """Prepare requested transfers until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            for _ in range(DIFFS_AT_ONCE):
-                group.create_task(self._make_diffs())
-        raise AssertionError("diffs are made until cancelled")
-
-    async def _make_diffs(self) -> None:
+        """Prepare one requested transfer at a time until cancelled. Several tasks may run this."""
         while True:
             document = next((wanted for wanted in self._wanted if wanted not in self._in_flight), None)
             if document is None:

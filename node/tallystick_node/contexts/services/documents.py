@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import AlreadyExists, Conflict, Corrupt, Invalid, NotFound, Reason, Unavailable, Undecided
 from tallystick.peer.v1 import peer_pb2
 from tallystick.peer.v1.maintenance_pb2 import VersionKey
@@ -98,9 +99,9 @@ class DocumentService:
     async def run(self) -> None:
         """Forward committed changes of contexts to the document worker until cancelled."""
         self._registry.listen(self.following)
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.following.run(), name="follow contexts")
-            tasks.create_task(self._hub.run(), name="hub")
+        async with LongLivedTasks() as tasks:
+            tasks.start("hub", self._hub.run, restarts=True)
+            await self.following.run()
 
     # Edit streams.
 
