@@ -16,7 +16,7 @@ from starlette.requests import HTTPConnection
 from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from tallystick_node.console import libraries
+from tallystick_node.console import nicegui_internals
 
 _COOKIE: Final = "tallystick_console"
 _USE_LINK: Final = "Open the link that `tallystick console` printed. Each start prints a new one."
@@ -52,7 +52,9 @@ class Guard:
                 headers = MutableHeaders(scope=message)
                 headers.update(self._headers)
                 # NiceGUI itself marks only some of its files as cacheable if it is mounted below a path.
-                is_library = message["status"] == 200 and scope["path"].startswith(f"{self.prefix}{libraries.PATH}/")
+                is_library = message["status"] == 200 and scope["path"].startswith(
+                    f"{self.prefix}{nicegui_internals.PATH}/"
+                )
                 headers.setdefault("Cache-Control", "private, max-age=3600" if is_library else "no-store")
             await send(message)
 

@@ -16,7 +16,7 @@ from fastapi import FastAPI
 from nicegui import ui
 
 from tallystick._util.server_signals import stopped_by_signals
-from tallystick_node.console import layout, libraries
+from tallystick_node.console import layout, nicegui_internals
 from tallystick_node.console.actions import downloads
 from tallystick_node.console.clients import Clients
 from tallystick_node.console.guard import Guard, redirect_page
@@ -42,6 +42,7 @@ async def serve(
     Args:
         announce: gets the link with the token.
     """
+    nicegui_internals.check()
     app = FastAPI(openapi_url=None)
     guard = Guard(app, *listener.getsockname())
     # Not a route of NiceGUI, whose middleware would end a failed download as if it were complete.
@@ -71,7 +72,7 @@ async def serve(
     server = uvicorn.Server(config)
     with stopped_by_signals(server), _opened_in_browser(guard.link) if open_browser else contextlib.nullcontext():
         announce(guard.link)  # connections wait in the socket's queue until the server has started
-        libraries.prepare_server()  # while the browser starts
+        nicegui_internals.prepare_server()  # while the browser starts
         await server.serve([listener])
 
 

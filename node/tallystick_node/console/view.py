@@ -23,11 +23,11 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from nicegui import PageArguments, background_tasks, ui
-from starlette.datastructures import QueryParams
 
 from tallystick import Caller, Denied, Event, Revision, TallystickError
 from tallystick_node.console import limits, paths, rights
 from tallystick_node.console.clients import Clients
+from tallystick_node.console.nicegui_internals import PageRoot, set_router_query
 from tallystick_node.console.widgets import Notice
 
 _LOOK_EVERY_S: Final = 0.005
@@ -71,7 +71,7 @@ class View:
         self._caller: tuple[float, Caller | None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._on_close: list[Callable[[], object]] = [lambda: clients.release(self.namespace)]
-        self.root = _Root(self._close).classes("ts-page")
+        self.root = PageRoot(self._close).classes("ts-page")
 
     @property
     def is_closed(self) -> bool:
@@ -168,9 +168,7 @@ class View:
         """Change parameters of the address, for a reload, without drawing the page again. None removes."""
         merged = {**self.query, **values}
         self.query = {name: str(value) for name, value in merged.items() if value not in (None, "")}
-        # The router compares a link with this query to decide whether the link leads to another page.
-        if (match := self._arguments.frame._match) is not None:  # noqa: SLF001
-            match.query_params = QueryParams(self.query)
+        set_router_query(self._arguments, self.query)
         path = json.dumps(paths.with_query(self._arguments.path, **self.query))
         self.root.client.run_javascript(f"history.replaceState({{page: {path}}}, '', window.path_prefix + {path})")
 
@@ -242,15 +240,3 @@ class Job:
 
 def _pause_after(error: TallystickError) -> float:
     return limits.REFUSED_RETRY_S if isinstance(error, Denied) else limits.RETRY_S
-
-
-class _Root(ui.element):
-    """The container of a page, which reports its deletion."""
-
-    def __init__(self, on_delete: Callable[[], None]) -> None:
-        super().__init__()
-        self._on_delete = on_delete
-
-    def _handle_delete(self) -> None:
-        super()._handle_delete()
-        self._on_delete()

@@ -10,7 +10,7 @@ from nicegui import ui
 
 from tallystick import DeletedEvent, Denied, Event, LeaseChange, NotFound, Question, TimelineStep
 from tallystick._model.owned_names import prefix_of_questions
-from tallystick_node.console import formats, libraries, limits, paths, rights
+from tallystick_node.console import formats, limits, nicegui_internals, paths, rights
 from tallystick_node.console.actions import agent_actions, answer_button
 from tallystick_node.console.actions.dialog import drop_dialog
 from tallystick_node.console.agent import lists, point_parts, runs
@@ -89,7 +89,7 @@ def agent_page(view: View) -> None:
         draw_tab()
 
     if _is_log(view.query):
-        libraries.preload_charts()
+        nicegui_internals.preload_charts()
     tabs.on_value_change(on_tab)
     visit.on_forget = draw_all
     draw_all()
