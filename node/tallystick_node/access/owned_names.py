@@ -13,6 +13,7 @@ from typing import Final
 
 from tallystick._model.digests import DIGEST_CHARS, digest_of
 from tallystick._model.listings import PAUSES, QUESTIONS
+from tallystick._model.question_names import questions_prefix
 from tallystick_node.access.permissions import Scope
 from tallystick_node.core.types import MAIN
 
@@ -20,11 +21,6 @@ OWNED: Final = (PAUSES, QUESTIONS)
 """Prefixes of the names that have an owner, sorted."""
 
 _SCOPES_IN_MEMORY: Final = 1024
-
-
-def questions_prefix(agent: str) -> str:
-    """Return the name prefix of an agent's questions."""
-    return f"{QUESTIONS}{digest_of(agent)}/"
 
 
 def pauses_prefix(agent: str, branch: str) -> str:

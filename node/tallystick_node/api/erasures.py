@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tallystick._model.question_names import questions_prefix
 from tallystick.v1 import erasure_pb2_grpc
 from tallystick.v1.erasure_pb2 import EraseAgentRequest, EraseAgentResponse, GetErasureRequest, GetErasureResponse
-from tallystick_node.access.owned_names import questions_prefix
 from tallystick_node.api import calls, messages
 from tallystick_node.api.calls import Context
 from tallystick_node.api.headers import Headers

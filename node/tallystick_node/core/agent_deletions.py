@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from tallystick._model.listings import QUESTIONS
 from tallystick.errors import Invalid, QuotaExceeded, Reason, Refused
 from tallystick_node.core import checks, leases, limits, transactions
 from tallystick_node.core.idempotency import Receipt, add_receipt, find_receipt, receipt_name
@@ -24,9 +25,6 @@ from tallystick_node.core.types import MAIN, Applied, Idempotency, Target
 if TYPE_CHECKING:
     from tallystick_node.core.state_machine import Event, Tables
     from tallystick_node.core.types import LogRecord
-
-QUESTIONS: Final = "tallystick.questions/"
-"""Prefix of the agents that hold questions, as in the client. It is part of the log format."""
 
 
 class NamedDeletion(NamedTuple):

@@ -18,9 +18,10 @@ from typing import Final, NamedTuple
 
 from tallystick._model.listings import PAUSES, QUESTIONS
 from tallystick._model.overview import Activity, AgentSummary, StopReason
+from tallystick._model.question_names import questions_prefix
 from tallystick._model.step_names import ERROR_CHARS, is_bookkeeping, is_error, run_step_of
 from tallystick.v1 import state_pb2
-from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, questions_prefix
+from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix
 from tallystick_node.core import runs
 from tallystick_node.core.checks import check_name, is_name
 from tallystick_node.core.json_values import load_json

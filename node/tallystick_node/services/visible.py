@@ -18,9 +18,10 @@ from functools import lru_cache, partial
 from typing import TypeAlias, TypeVar
 
 from tallystick._model.listings import QUESTIONS
+from tallystick._model.question_names import questions_prefix
 from tallystick.errors import NotFound
 from tallystick_node.access.limits import ASKERS_IN_MEMORY, FILTERS_IN_MEMORY, RANGES_AT_ONCE
-from tallystick_node.access.owned_names import OWNED, owned_prefix, prefixes_of_names, questions_prefix
+from tallystick_node.access.owned_names import OWNED, owned_prefix, prefixes_of_names
 from tallystick_node.access.permissions import Permissions, Scope
 from tallystick_node.access.rules import Right
 from tallystick_node.core import limits

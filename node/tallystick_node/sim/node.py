@@ -12,6 +12,7 @@ from tallystick_node.config.values import Member, NodeConfig
 from tallystick_node.consensus.tuning import Tuning
 from tallystick_node.contexts.runtime import DOCUMENTS_NAME
 from tallystick_node.peers.identity import LogEnd
+from tallystick_node.runtime.data_folder import root_cause
 from tallystick_node.runtime.member_data import Replaced
 from tallystick_node.runtime.node import Node, Removed, open_node
 from tallystick_node.sim.host import SimHost, SimMachine
@@ -195,7 +196,7 @@ class SimNode:
                 finally:
                     self._note_log_end()
         except Exception as error:  # noqa: BLE001 - the process ends with it, and whoever looks is told
-            self.failure = _first_error(error)
+            self.failure = root_cause(error)
             self._trace.add(f"failed {self.name} {type(self.failure).__name__}")
         if process is not None and process is self._process:
             self._trace.add(f"ended {self.name}")
@@ -218,12 +219,6 @@ class SimNode:
         host.end(power=power)
         self._past.append((process, host, self._node, self._life))
         self._process = self._host = self._node = self._life = None
-
-
-def _first_error(error: BaseException) -> BaseException:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 def make_config(

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tallystick_node.access.owned_names import questions_prefix
+from tallystick._model.question_names import questions_prefix
 from tallystick_node.api.erasures import find_leftovers
 from tallystick_node.config.values import ArchiveSetting, S3Location
 from tallystick_node.core.types import Target

@@ -22,10 +22,11 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from tallystick._model.listings import QUESTIONS
+from tallystick._model.question_names import questions_prefix
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, team_pb2
 from tallystick_node.access.needs import Need, Reach
-from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, prefixes_of_names, questions_prefix
+from tallystick_node.access.owned_names import OWNED, owned_prefix, pauses_prefix, prefixes_of_names
 from tallystick_node.access.permissions import Permissions
 from tallystick_node.access.rules import Right
 from tallystick_node.core import limits
