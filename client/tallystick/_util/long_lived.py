@@ -74,7 +74,7 @@ class LongLivedTasks:
             task.cancel()
 
     async def wait(self, name: str) -> None:
-        """Wait for the end of a task that was told to return."""
+        """Wait for the end of a task that was asked to return."""
         await asyncio.wait([self._current[name]])
 
     @property

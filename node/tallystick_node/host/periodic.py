@@ -1,6 +1,6 @@
-"""Timers of work that a node repeats for ever. The simulation recognizes them, and skips the rounds that find nothing.
+"""Timers of the periodic work of a node. The simulation recognizes them, and skips the rounds that find nothing.
 
-Use them only if `sim/idle_skip.py` can tell when the work has something to do. Other timers are never skipped.
+Use them only if `sim/idle_skip.py` knows when the work has something to do. Other timers are never skipped.
 """
 
 from __future__ import annotations
