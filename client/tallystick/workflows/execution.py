@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from tallystick._model.digests import digest_of
@@ -128,6 +129,8 @@ class Execution:
     async def execute(self) -> None:
         """Run the function, and store how it has ended unless the run was suspended."""
         watchers = [asyncio.create_task(each) for each in (self._watch_lease(), self._watch_deadline())]
+        for watcher in watchers:
+            watcher.add_done_callback(partial(self._on_watcher_end, asyncio.current_task()))
         try:
             with suppress(Suspended), self.suspension.reaching_store(), watching_threads():
                 await self._load()
@@ -321,6 +324,12 @@ class Execution:
         await self._calls.background.settle(self.agent[1])
         async with self.gate.write():
             await self._lease.ended_by(self.store.write(lambda stub: stub.SuspendRun, request))
+
+    def _on_watcher_end(self, owner: asyncio.Task[object] | None, watcher: asyncio.Task[None]) -> None:
+        """Give the run up after a stray cancel, or it would miss its deadline or the loss of its lease."""
+        if watcher.cancelled() and not self.suspension.over.done() and owner is not None and not owner.cancelling():
+            logger.warning("other code cancelled a task of run %s, which is left to be recovered", self.id)
+            self.abandon()
 
     async def _watch_lease(self) -> None:
         if await self._lease.wait_lost() and self.suspension.suspending is None:

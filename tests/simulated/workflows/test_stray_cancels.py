@@ -59,3 +59,18 @@ async def test_a_worker_whose_main_task_is_cancelled_says_so(cluster, client, ca
         worker._serving.cancel()
         await asyncio.sleep(0.1)
     assert "other code cancelled its task" in caplog.text
+
+
+@tallystick.workflow
+async def linger_despite_cancels(agent):
+    await asyncio.sleep(1)
+
+
+@simulated()
+async def test_a_run_whose_lease_is_no_longer_watched_is_recovered(cluster, client, caplog):
+    async with client.worker(linger_despite_cancels, ttl_s=1):
+        run = await client.agent("a").start(linger_despite_cancels)
+        await asyncio.sleep(0.2)
+        next(task for task in asyncio.all_tasks() if task.get_coro().__name__ == "_watch_lease").cancel()
+        await run.result(timeout_s=10)
+    assert caplog.text.count("other code cancelled a task of run") == 1
