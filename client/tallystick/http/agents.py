@@ -10,11 +10,13 @@ from starlette.responses import Response
 
 from tallystick import ops
 from tallystick._model import json_records
+from tallystick._model.listings import AgentInfo
 from tallystick._model.log import MAIN, Mutation, Operation, Revision
 from tallystick.errors import Invalid
 from tallystick.http import models
 from tallystick.http.answers import answer, page
-from tallystick.http.auth import admit
+from tallystick.http.auth import admit, auth_of
+from tallystick.http.conditions import expected_seq, tags
 from tallystick.http.event_stream import STREAM_ROUTE, EventStream
 from tallystick.http.need import Need
 from tallystick.http.requests import (
@@ -27,7 +29,6 @@ from tallystick.http.requests import (
     Name,
     StrictRoute,
     agent_or_prefix,
-    expected_seq,
     number_in,
     time_in,
 )
@@ -46,11 +47,15 @@ async def list_agents(
     limit: Limit = 100,
 ) -> Response:
     """List the agents whose names begin with `prefix`. The order `newest` begins with the one that was written last."""
-    client = (await admit(request, Need("read", prefix=prefix))).client
+    client = (await admit(request, Need("read", prefix=prefix, reads="agents"))).client
+
+    def record_of(agent: AgentInfo) -> json_records.Record:
+        return auth_of(request).redacted("agents", json_records.agent_info(agent))
+
     if order == "name":
-        return await page(client.agents(prefix=prefix, after=cursor), limit, json_records.agent_info, lambda a: a.name)
+        return await page(client.agents(prefix=prefix, after=cursor), limit, record_of, lambda a: a.name)
     listing = client.agents(prefix=prefix, newest_first=True, before=Revision.parse(cursor) if cursor else None)
-    return await page(listing, limit, json_records.agent_info, lambda agent: agent.revision)
+    return await page(listing, limit, record_of, lambda agent: agent.revision)
 
 
 @router.get("/v1/agents/{agent}/state", response_model=models.State)
@@ -66,10 +71,17 @@ async def read_state(
         int | None, Query(ge=1, lt=2**31, description="Of a list, only this many items at its end.")
     ] = None,
 ) -> Response:
-    """Read the newest state, or that at a `seq`, a `checkpoint` or a `time`. The ETag is its seq."""
-    log = (await admit(request, Need("read", agent))).client.agent(agent, branch=branch)
+    """Read the newest state, or that at a `seq`, a `checkpoint` or a `time`. The ETag is its seq.
+
+    The header `State-Tag` has a tag for `If-Match` that, unlike the seq, doesn't match a later agent of the same name.
+    """
+    is_newest = seq is None and checkpoint is None and time is None
+    need = Need("read", agent, reads="state" if is_newest else "history", branch=branch)
+    log = (await admit(request, need)).client.agent(agent, branch=branch)
     found = await log.read(seq=seq, checkpoint=checkpoint, time=time_in("time", time), path=path, last=last)
-    return answer(json_records.snapshot(found), seq=found.seq)
+    return answer(
+        auth_of(request).redacted(need.reads, json_records.snapshot(found)), headers=tags(found.seq, found.hash)
+    )
 
 
 @router.post("/v1/agents/{agent}/log", response_model=models.Appended)
@@ -82,11 +94,13 @@ async def append(
     if_match: IfMatch = None,
 ) -> Response:
     """Append one mutation to the log. The first one creates the agent."""
-    log = (await admit(request, Need("write", agent))).client.agent(agent, branch=branch)
+    log = (await admit(request, Need("write", agent, branch=branch))).client.agent(agent, branch=branch)
     done = await log.append_many(
-        [_mutation(body)], expected_seq=expected_seq(if_match), idempotency_key=idempotency_key
+        [_mutation(body)], expected_seq=await expected_seq(log, if_match), idempotency_key=idempotency_key
     )
-    return answer({"seq": done.seq, "revision": str(done.revision), "replayed": done.replayed}, seq=done.seq)
+    return answer(
+        {"seq": done.seq, "revision": str(done.revision), "replayed": done.replayed}, headers=tags(done.seq, done.hash)
+    )
 
 
 @router.get("/v1/agents/{agent}/log", response_model=models.MutationPage)
@@ -99,7 +113,7 @@ async def read_log(
     limit: Limit = 100,
 ) -> Response:
     """List the mutations of the log, oldest first."""
-    log = (await admit(request, Need("read", agent))).client.agent(agent, branch=branch)
+    log = (await admit(request, Need("read", agent, reads="log", branch=branch))).client.agent(agent, branch=branch)
     listing = log.log(after_seq=number_in(cursor) or after_seq or 0, limit=limit + 1)
     return await page(listing, limit, json_records.mutation, lambda mutation: mutation.seq)
 
@@ -114,11 +128,14 @@ async def create_checkpoint(
     if_match: IfMatch = None,
 ) -> Response:
     """Give the end of the log a name."""
-    log = (await admit(request, Need("write", agent))).client.agent(agent, branch=branch)
+    log = (await admit(request, Need("write", agent, branch=branch))).client.agent(agent, branch=branch)
     made = await log.checkpoint(
-        body.name, metadata=body.metadata, expected_seq=expected_seq(if_match), idempotency_key=idempotency_key
+        body.name,
+        metadata=body.metadata,
+        expected_seq=await expected_seq(log, if_match),
+        idempotency_key=idempotency_key,
     )
-    return answer(json_records.checkpoint(made), status=201, seq=made.seq)
+    return answer(json_records.checkpoint(made), status=201, headers=tags(made.seq, made.hash))
 
 
 @router.get("/v1/agents/{agent}/checkpoints", response_model=models.CheckpointPage)
@@ -126,7 +143,9 @@ async def list_checkpoints(
     request: Request, agent: Name, branch: Branch = MAIN, prefix: str = "", cursor: Cursor = "", limit: Limit = 100
 ) -> Response:
     """List the checkpoints whose names begin with `prefix`, newest first."""
-    log = (await admit(request, Need("read", agent))).client.agent(agent, branch=branch)
+    log = (await admit(request, Need("read", agent, reads="checkpoints", branch=branch))).client.agent(
+        agent, branch=branch
+    )
     listing = log.checkpoints(newest_first=True, before=cursor or None, prefix=prefix, limit=limit + 1)
     return await page(listing, limit, json_records.checkpoint, lambda checkpoint: checkpoint.name)
 
@@ -143,7 +162,7 @@ async def watch(
 
     The data of an event has its `type`, such as `mutation`, `checkpoint` or `deleted`, and its `agent`.
     """
-    need = agent_or_prefix(agent, prefix)
+    need = agent_or_prefix("events", agent, prefix)
     watches = (await admit(request, need)).watches
     start = last_event_id or after
     follow = partial(watches.follow, need.agent, need.prefix, None if start is None else Revision.parse(start))
@@ -153,7 +172,7 @@ async def watch(
 @router.get("/v1/contexts/{context}", response_model=models.Context)
 async def read_context(request: Request, context: Name, version: str | None = None) -> Response:
     """Read a shared document as it is now, or as a saved `version` has it."""
-    client = (await admit(request, Need("read", context=context))).client
+    client = (await admit(request, Need("read", context=context, reads="context"))).client
     return answer({"context": context, "content": await client.stored_context(context).to_json(version)})
 
 

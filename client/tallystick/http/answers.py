@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from typing import Final, TypeVar
 
@@ -26,12 +26,9 @@ def encoded(record: Record) -> bytes:
     return dumps(record)
 
 
-def answer(record: Record, *, status: int = 200, seq: int | None = None) -> Response:
-    """Return an answer, with `seq` as its ETag."""
-    headers = dict(HEADERS)
-    if seq is not None:
-        headers["ETag"] = f'"{seq}"'
-    return Response(encoded(record), status, headers, "application/json")
+def answer(record: Record, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+    """Return an answer with one record."""
+    return Response(encoded(record), status, {**HEADERS, **(headers or {})}, "application/json")
 
 
 async def page(

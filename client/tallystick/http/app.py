@@ -20,8 +20,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from tallystick._version import __version__
 from tallystick.http import agents, limits, models, problems, runs
-from tallystick.http.answers import HEADERS
+from tallystick.http.answers import HEADERS, answer
 from tallystick.http.auth import Auth, BearerAuth
+from tallystick.http.conditions import STATE_TAG, refuse_other_conditions
 from tallystick.http.requests import keep_slashes_in_names
 
 _STREAM_PATH: Final = re.compile(r"/v1/(?:events|agents/[^/]+/runs/[^/]+/output)")
@@ -43,8 +44,8 @@ def application(auth: Auth) -> FastAPI:
             allow_origins=list(auth.origins),
             allow_credentials=True,
             allow_methods=["GET", "POST", "DELETE"],
-            allow_headers=["Authorization", "Idempotency-Key", "If-Match", "Last-Event-ID"],
-            expose_headers=["ETag", "Location", "Retry-After"],
+            allow_headers=["*"],  # Libraries for tracing and for streams add headers of their own.
+            expose_headers=["ETag", STATE_TAG, "Location", "Retry-After"],
         )
     app.openapi = cache(lambda: _document(app, needs_token=isinstance(auth, BearerAuth)))  # type: ignore[method-assign]
     return app
@@ -53,6 +54,7 @@ def application(auth: Auth) -> FastAPI:
 @_BEARER_ROUTES.post("/v1/session", status_code=204)
 async def open_session(request: Request) -> Response:
     """Set a cookie that opens the event streams, since `EventSource` can't send the token. It opens nothing else."""
+    refuse_other_conditions(request)
     auth: BearerAuth = request.app.state.auth
     response = Response(status_code=204, headers=HEADERS)
     is_secure = "https" in (request.url.scheme, request.headers.get("origin", "").partition(":")[0])
@@ -65,6 +67,7 @@ async def open_session(request: Request) -> Response:
 @_BEARER_ROUTES.delete("/v1/session", status_code=204)
 async def close_session(request: Request) -> Response:
     """Remove that cookie from the browser."""
+    refuse_other_conditions(request)
     response = Response(status_code=204, headers=HEADERS)
     response.delete_cookie(request.app.state.auth.cookie_name(request))
     return response
@@ -101,6 +104,9 @@ class _Entrance:
             return
         scope = dict(scope)  # The host's middleware may look at the path afterwards.
         keep_slashes_in_names(scope)
+        if _path_of(scope) == "/healthz" and scope["method"] in ("GET", "HEAD"):  # A probe has no token or host name.
+            await answer({"status": "ok"})(scope, receive, send)
+            return
         is_stream = _STREAM_PATH.fullmatch(_path_of(scope)) is not None
         stays_open = is_stream or b"wait_s" in scope["query_string"]
         with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The three ways to admit a request: by the host's function, by a secret, or by the caller's own token."""
+"""Admits requests: by the host's function, by a secret, or by the caller's own token."""
 
 from __future__ import annotations
 
@@ -7,26 +7,37 @@ import hashlib
 import hmac
 import inspect
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Final
+from dataclasses import replace
+from typing import Any, Final, TypeAlias
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from tallystick._client import Client
+from tallystick._model.json_records import Record
+from tallystick.errors import Refused
 from tallystick.http import limits
-from tallystick.http.need import Allow, Need
+from tallystick.http.need import Allow, Need, Reads
 from tallystick.http.store import Store
 from tallystick.http.time_slices import TimeSlicer
+from tallystick.runs.asking import is_asked_by_tallystick
+from tallystick.runs.questions import Question
+from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.store import IfBusy
 
 COOKIE: Final = "tallystick"
 
 _ADMITTED: Final = "tallystick.admitted"
+_FACTS: Final = "tallystick.facts"
+_MISSING: Final = "tallystick.missing"
+
+Start: TypeAlias = Callable[[IfBusy], Awaitable[RunHandle[Any]]]
 
 
 class Auth:
-    """Decides for each request which client serves it, and what it may touch."""
+    """Decides for each request which client serves it, and what it may touch and see."""
 
     def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:
         """Return the store of the caller, for the time of the request. Raises `HTTPException` to refuse it."""
@@ -34,6 +45,22 @@ class Auth:
 
     async def check(self, request: Request, need: Need) -> None:
         """Raise `HTTPException` if the caller may not do this."""
+
+    async def shows(self, _request: Request, _question: Question, /) -> bool:
+        """Return whether a question belongs in the caller's listing."""
+        return True
+
+    def redacted(self, _reads: Reads, record: Record, /) -> Record:
+        """Return what callers may see of a record."""
+        return record
+
+    async def start(self, _request: Request, _agent: str, _run_id: str | None, if_busy: IfBusy, start: Start, /) -> str:
+        """Make a start that has been admitted, and return the id of its run."""
+        return (await start(if_busy)).id
+
+    async def retry(self, _request: Request, run: RunHandle[Any], /) -> None:
+        """Make a retry that has been admitted."""
+        await run.retry()
 
     async def close(self) -> None:
         """Close the clients that it has opened."""
@@ -43,10 +70,6 @@ class ApplicationAuth(Auth):
     """Serves all requests with the client of the application that has mounted the API, if its function allows them."""
 
     def __init__(self, client: Client, allow: Allow) -> None:
-        if not isinstance(client, Client) or not callable(allow):
-            raise TypeError(
-                "create_app needs a client from tallystick.connect, not a blocking one, and a function allow"
-            )
         self._store, self._allow = Store(client), allow
 
     def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:  # noqa: ARG002
@@ -55,8 +78,7 @@ class ApplicationAuth(Auth):
 
     async def check(self, request: Request, need: Need) -> None:
         """Ask the host's function."""
-        decision = self._allow(request, need)
-        if (await decision if inspect.isawaitable(decision) else decision) is not True:
+        if await result_of(self._allow(request, await with_stored_facts(request, need))) is not True:
             hint = ", whose body names no workflow" if need.action == "start" and not need.workflow else ""
             raise HTTPException(403, f"the application does not allow this request{hint}")
 
@@ -174,16 +196,50 @@ class ForwardedTokenAuth(BearerAuth):
 
 async def admit(request: Request, need: Need) -> Store:
     """Return the store of a request that may do what it needs. Every route gets its store only from here."""
-    auth: Auth = request.app.state.auth
     if request.scope.pop(_ADMITTED, None) != need:
-        await auth.check(request, need)
+        await auth_of(request).check(request, need)
+    if _MISSING in request.scope:  # The route must not find a run or a question that has appeared after the check.
+        raise request.scope[_MISSING]
     return _store_of(request)
 
 
 async def admit_early(request: Request, need: Need) -> None:
     """Admit a request before its body is validated. If its route then needs the same, it is not checked again."""
-    await admit(request, need)
+    await auth_of(request).check(request, need)
     request.scope[_ADMITTED] = need
+
+
+async def with_stored_facts(request: Request, need: Need) -> Need:
+    """Add what the store knows about the run or the question of a request. It is read once, also for a stream."""
+    if _FACTS not in request.scope:
+        store, facts = _store_of(request), dict[str, object]()
+        try:
+            if need.run:
+                facts = {"run_workflow": (await store.run(need.agent, need.run)).workflow}
+            elif need.question_id:
+                question = await store.question(need.agent, need.question_id)
+                facts = {"question": question, "is_asked_by_tallystick": is_asked_by_tallystick(question)}
+        except Refused as error:  # Only a caller who is admitted may learn this.
+            request.scope[_MISSING] = error
+        request.scope[_FACTS] = facts
+    return replace(need, **request.scope[_FACTS])
+
+
+def admitted_question(request: Request) -> Question | None:
+    """Return the question for which an answer was admitted, if the check has looked at it."""
+    question: Question | None = request.scope.get(_FACTS, {}).get("question")
+    return question
+
+
+async def result_of(returned: object) -> object:
+    """Return the result of an application's function, which may be `async`."""
+    return await returned if inspect.isawaitable(returned) else returned
+
+
+def auth_of(request: Request) -> Auth:
+    """Return what admits the requests of this application."""
+    auth: Auth = request.app.state.auth
+    return auth
 
 
 def _store_of(request: Request) -> Store:

@@ -113,6 +113,11 @@ class EventStream(Response):
         await send({"type": "http.response.body", "body": b"" if item is None else _problem_frame(item)})
 
 
+def failed_stream(error: Unavailable) -> Response:
+    """Return a stream that has only this error. Unlike after the status 503, `EventSource` then connects again."""
+    return Response(_RECONNECT + _problem_frame(error), headers=HEADERS, media_type=MEDIA_TYPE)
+
+
 def _problem_frame(error: Exception) -> bytes:
     """Return an error as an event. It has no id, so a reader that connects again continues, or gets the status."""
     return frame(None, "problem", dumps(problems.problem_of(error)))

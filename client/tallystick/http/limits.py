@@ -52,5 +52,8 @@ FOLLOWED_RUNS: Final = 256
 TIME_SLICE_S: Final = 2.0
 """Time for which each of them follows its run while others are waiting."""
 
+USER_ID_CHARS: Final = 100
+"""Characters of a user's encoded id in the names of her agents. A longer id is cut, and ends in a hash."""
+
 FORWARDED_TOKENS: Final = 256
 """Clients that `--forward-tokens` keeps, one for each token. While all are in use, other tokens get 503."""

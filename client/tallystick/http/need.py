@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
 
+from tallystick._model.json import JSON
+from tallystick.json_text import from_text
+from tallystick.runs.questions import Question
+
 Action: TypeAlias = Literal["read", "write", "start", "cancel", "retry", "send", "answer"]
+Reads: TypeAlias = Literal[
+    "", "agents", "state", "history", "log", "checkpoints", "events", "context", "runs", "run", "output", "questions"
+]
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
     """What a request wants to do. At most one of `agent`, `prefix` and `context` is set; none means all agents.
+
+    Two needs are equal if their first five fields are.
 
     Attributes:
         action: "read" covers states, logs, checkpoints, runs, output, questions, contexts and watches. "write" appends
@@ -21,6 +30,17 @@ class Need:
         prefix: a listing or a watch covers all agents whose names begin with this.
         context: the name of a context.
         workflow: with "start", the name of the workflow, or "" if the body has none.
+        reads: with "read", what is read. "state" is the newest state, and "history" an earlier one. "log" and "events"
+            include the results of steps, and "run" includes a run's arguments, result and error.
+        branch: the branch of a state, a log or checkpoints; otherwise "".
+        run: the id of the run that is read, followed, cancelled or retried.
+        run_workflow: the workflow of that run, or "" if there is no such run.
+        force: whether a cancel ends the run without letting it clean up.
+        question_id: with "answer", the id of the question.
+        question: that question, or None if there is none.
+        is_asked_by_tallystick: whether Tallystick itself asks it, to find out whether a step's effect has happened.
+        body: with "start", the text of the request. `arguments` and `if_busy` parse it each time that you use them, so
+            check the login first. If it is not JSON, they raise `Invalid`, which refuses the request with 400.
     """
 
     action: Action
@@ -28,6 +48,31 @@ class Need:
     prefix: str = ""
     context: str = ""
     workflow: str = ""
+    # Functions that were written for 0.3.0 may compare a need with one that has only the fields above.
+    reads: Reads = field(default="", compare=False)
+    branch: str = field(default="", compare=False)
+    run: str = field(default="", compare=False)
+    run_workflow: str = field(default="", compare=False)
+    force: bool = field(default=False, compare=False)
+    question_id: str = field(default="", compare=False)
+    question: Question | None = field(default=None, compare=False, repr=False)
+    is_asked_by_tallystick: bool = field(default=False, compare=False)
+    body: str = field(default="", compare=False, repr=False)
+
+    @property
+    def arguments(self) -> dict[str, JSON]:
+        """The `args` and `kwargs` of a start. They are not validated yet, so each can be any JSON value."""
+        given = self._members()
+        return {"args": given.get("args", []), "kwargs": given.get("kwargs", {})}
+
+    @property
+    def if_busy(self) -> JSON:
+        """That option of a start, not validated yet. "interrupt" cancels the agent's other runs."""
+        return self._members().get("if_busy", "queue")
+
+    def _members(self) -> dict[str, JSON]:
+        given = from_text(self.body or "{}")
+        return given if isinstance(given, dict) else {}
 
     def is_within(self, prefix: str) -> bool:
         """Return whether every agent and context that the request can touch has a name that begins with `prefix`.

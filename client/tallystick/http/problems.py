@@ -43,7 +43,7 @@ _BY_CLASS: Final = {
 }
 _OF_STATUS: Final = {401: Reason.UNAUTHENTICATED, 403: Reason.DENIED, 413: Reason.TOO_LARGE, 503: Reason.OVERLOADED}
 _ADVICE: Final = {
-    Reason.SEQ_CONFLICT: "Read the state again, and repeat the request with its ETag.",
+    Reason.SEQ_CONFLICT: "Read the state again, and repeat the request with its tag.",
     Reason.CHECKPOINT_EXISTS: "Choose another name.",
     Reason.INVALID_NAME: "Use up to 200 letters, digits and characters of . _ : / @ -",
     Reason.COMPACTED: "Choose a later point. To watch again, read the state and pass its revision as `after`.",
@@ -58,6 +58,10 @@ _OF_SERVER: Final = {
     ),
 }
 """The messages of these errors name nodes and folders, so they go only to the log."""
+_UNKNOWN_PATH: Final = (
+    "/openapi.json lists the paths. If a name contains a slash, write it as %2F. If you did, a proxy has decoded it: "
+    "make the proxy pass the path on unchanged. In nginx, proxy_pass must have no path, not even a slash at its end."
+)
 _SHOWN_FIELDS: Final = 5
 
 logger = logging.getLogger(__name__)
@@ -70,7 +74,7 @@ def problem_of(error: Exception) -> Problem:
         return _problem(400, Reason.INVALID_REQUEST, "; ".join(wrong))
     if isinstance(error, HTTPException):
         is_unknown = error.status_code == HTTPStatus.NOT_FOUND and error.detail == HTTPStatus.NOT_FOUND.phrase
-        advice = "If a name contains a slash, write it as %2F. /openapi.json lists the paths." if is_unknown else ""
+        advice = _UNKNOWN_PATH if is_unknown else ""
         reason = _OF_STATUS.get(error.status_code, Reason.INVALID_REQUEST)
         return _problem(error.status_code, reason, str(error.detail), advice)
     if not isinstance(error, TallystickError):

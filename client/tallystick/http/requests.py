@@ -21,13 +21,14 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from tallystick._model.json import JSON
+from tallystick._model.log import MAIN
 from tallystick.errors import Invalid, Reason
 from tallystick.http import limits
 from tallystick.http.auth import admit_early
-from tallystick.http.need import Action, Need
+from tallystick.http.conditions import refuse_other_conditions
+from tallystick.http.need import Action, Need, Reads
 from tallystick.json_text import from_text
 
-_SEQ_TAG: Final = re.compile(r'(?:W/)?"([0-9]{1,18})"|([0-9]{1,18})')  # A proxy that compresses makes a tag weak.
 _UNESCAPED_PLUS: Final = re.compile(r"(:[0-9.]+) (?=[0-9:]+$)")  # The + of a zone arrives as a space in a query.
 _ACTIONS: Final[Mapping[str, Action]] = {
     "append": "write",
@@ -58,7 +59,8 @@ IdempotencyKey = Annotated[
     AfterValidator(_without_quotes),
 ]
 IfMatch = Annotated[
-    str | None, Header(description='The ETag of a state: write only if the log still ends there. "0" is an empty log.')
+    str | None,
+    Header(description='A State-Tag or an ETag: write only if the log still ends there. "0" is an empty log.'),
 ]
 LastEventId = Annotated[str | None, Header(description="Continue behind this event. It takes precedence over `after`.")]
 
@@ -72,20 +74,11 @@ def keep_slashes_in_names(scope: Scope) -> None:
     scope["path"] = "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
 
 
-def expected_seq(if_match: str | None) -> int | None:
-    """Return the seq in an `If-Match` header."""
-    if if_match is None:
-        return None
-    if (found := _SEQ_TAG.fullmatch(if_match.strip())) is None:
-        raise Invalid('If-Match must be one ETag of a state, such as "17"', metadata={"field": "If-Match"})
-    return int(found[1] or found[2])
-
-
-def agent_or_prefix(agent: str | None, prefix: str | None) -> Need:
+def agent_or_prefix(reads: Reads, agent: str | None, prefix: str | None) -> Need:
     """Return what a listing or a watch with these parameters reads."""
     if agent is not None and (prefix is not None or not agent):  # An empty name must not widen it to all agents.
         raise Invalid("give either the name of an agent or a prefix", metadata={"field": "agent"})
-    return Need("read", agent or "", prefix or "")
+    return Need("read", agent or "", prefix or "", reads=reads)
 
 
 def number_in(cursor: str, field: str = "cursor") -> int:
@@ -120,6 +113,7 @@ class StrictRoute(APIRoute):
         """Return FastAPI's handler behind these checks."""
         handle = super().get_route_handler()
         known = [parameter.alias for parameter in self.dependant.query_params]
+        takes_if_match = any(parameter.name == "if_match" for parameter in self.dependant.header_params)
         action = None if self.body_field is None else _ACTIONS[self.name]
 
         async def checked(request: Request) -> Response:
@@ -127,6 +121,8 @@ class StrictRoute(APIRoute):
                 if name not in known and not name.startswith("_"):
                     expected = f"it takes {', '.join(known)}" if known else "it takes none"
                     raise Invalid(f"this path has no parameter {name!r:.100}; {expected}")
+            if request.method != "GET":
+                refuse_other_conditions(request, takes_if_match=takes_if_match)
             if request.method == "POST" and not _is_json(request) and (self.body_field or _may_be_forged(request)):
                 raise HTTPException(415, "the request needs the header Content-Type: application/json")
             if action is not None:
@@ -174,10 +170,14 @@ class _JsonRequest(Request):
 async def _need_of(request: Request, action: Action) -> Need:
     """Return the need of a request with a body. Anybody can send one, so this does as little with it as possible."""
     agent, workflow = unquote(request.path_params["agent"]), ""
-    if action == "start":
-        with suppress(ValidationError):  # It is no JSON.
-            workflow = _WORKFLOW.validate_json((await request.body()).removeprefix(BOM_UTF8)).get("workflow", "")
-    return Need(action, agent, workflow=workflow)
+    if action == "write":
+        return Need(action, agent, branch=request.query_params.get("branch", MAIN))
+    if action != "start":
+        return Need(action, agent, question_id=unquote(request.path_params.get("question", "")))
+    body = (await request.body()).removeprefix(BOM_UTF8)
+    with suppress(ValidationError):  # It is no JSON.
+        workflow = _WORKFLOW.validate_json(body).get("workflow", "")
+    return Need(action, agent, workflow=workflow, body=body.decode(errors="replace"))
 
 
 async def _limited_body(request: Request) -> bytes:

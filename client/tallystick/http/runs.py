@@ -13,11 +13,11 @@ from starlette.responses import Response
 
 from tallystick._model import json_records
 from tallystick._rpc.cancellation import cancel_all
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, Unavailable
 from tallystick.http import limits, models
 from tallystick.http.answers import HEADERS, answer, encoded, page
-from tallystick.http.auth import admit
-from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, Put, frame, until_disconnected
+from tallystick.http.auth import Auth, admit, admitted_question, auth_of
+from tallystick.http.event_stream import END, STREAM_ROUTE, EventStream, Put, failed_stream, frame, until_disconnected
 from tallystick.http.need import Need
 from tallystick.http.requests import (
     Cursor,
@@ -33,6 +33,7 @@ from tallystick.http.requests import (
 from tallystick.http.time_slices import TimeSlicer
 from tallystick.runs.questions import Question
 from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.store import IfBusy
 from tallystick.workflows.values import RunStatus
 
 router = APIRouter(route_class=StrictRoute)
@@ -45,23 +46,22 @@ async def start_run(
     request: Request, agent: Name, body: models.NewRun, idempotency_key: IdempotencyKey = None
 ) -> Response:
     """Store a run of a workflow, which a worker then executes."""
-    client = (await admit(request, Need("start", agent, workflow=body.workflow))).client
+    text = (await request.body()).decode("utf-8-sig")
+    client = (await admit(request, Need("start", agent, workflow=body.workflow, body=text))).client
     if reserved := _OPTIONS_OF_START & body.kwargs.keys():
         raise Invalid(f"no workflow has a parameter named {min(reserved)}", metadata={"field": "kwargs"})
     if body.at is not None and body.delay_s is not None:
         raise Invalid("give either at or delay_s", metadata={"field": "at"})
-    run: RunHandle[Any] = await client.agent(agent).start(
-        body.workflow,
-        *body.args,
-        id=idempotency_key if body.id is None else body.id,
-        at=time_in("at", body.at) or body.delay_s,
-        timeout=body.timeout_s,
-        if_busy=body.if_busy,
-        **body.kwargs,
-    )
-    response = answer({"agent": agent, "id": run.id}, status=202)
-    response.headers["Location"] = f"runs/{quote(run.id, safe='')}"  # It is relative, so it holds behind any proxy.
-    return response
+    run_id, at = idempotency_key if body.id is None else body.id, time_in("at", body.at) or body.delay_s
+
+    async def start(if_busy: IfBusy) -> RunHandle[Any]:
+        return await client.agent(agent).start(
+            body.workflow, *body.args, id=run_id, at=at, timeout=body.timeout_s, if_busy=if_busy, **body.kwargs
+        )
+
+    started = await auth_of(request).start(request, agent, run_id, body.if_busy, start)
+    location = f"runs/{quote(started, safe='')}"  # It is relative, so it holds behind any proxy.
+    return answer({"agent": agent, "id": started}, status=202, headers={"Location": location})
 
 
 @router.get("/v1/runs", response_model=models.RunPage)
@@ -75,10 +75,11 @@ async def list_runs(
     limit: Limit = 100,
 ) -> Response:
     """List the runs of an `agent`, of those with a `prefix`, or of all agents, newest first."""
-    need = agent_or_prefix(agent, prefix)
+    need = agent_or_prefix("runs", agent, prefix)
     store = await admit(request, need)
     runs, below = await store.runs(need.agent, need.prefix, workflow, status or (), number_in(cursor), limit)
-    return answer({"items": [json_records.run(run) for run in runs], "next_cursor": str(below) if below else None})
+    items = [auth_of(request).redacted("runs", json_records.run(run)) for run in runs]
+    return answer({"items": items, "next_cursor": str(below) if below else None})
 
 
 @router.get("/v1/agents/{agent}/runs/{run}", response_model=models.Run)
@@ -89,7 +90,8 @@ async def read_run(
     wait_s: Annotated[float, Query(ge=0, le=limits.WAIT_S, description="Wait this long for the run to end.")] = 0,
 ) -> Response:
     """Read a run. The answer is 200 also if the run has failed or has not ended, so look at its `status`."""
-    store = await admit(request, Need("read", agent))
+    need = Need("read", agent, reads="run", run=run)
+    store = await admit(request, need)
     handle = store.run_to_read(agent, run)
     if wait_s:
         ending = asyncio.create_task(store.followed_runs.run(partial(store.until_ended, handle)))
@@ -98,8 +100,8 @@ async def read_run(
             await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await cancel_all(tasks)
-        await admit(request, Need("read", agent))
-    return answer(json_records.whole_run(await handle.info()))
+        await admit(request, need)
+    return answer(auth_of(request).redacted("run", json_records.whole_run(await handle.info())))
 
 
 @router.post("/v1/agents/{agent}/runs/{run}/cancel", status_code=204)
@@ -111,13 +113,15 @@ async def cancel_run(
     force: Annotated[bool, Query(description="End the run at once, without letting it clean up.")] = False,
 ) -> None:
     """Cancel a run and its children, without waiting for their ends. A run that has ended stays as it is."""
-    await (await admit(request, Need("cancel", agent))).client.agent(agent).get_run(run).cancel(force=force)
+    store = await admit(request, Need("cancel", agent, run=run, force=force))
+    await store.client.agent(agent).get_run(run).cancel(force=force)
 
 
 @router.post("/v1/agents/{agent}/runs/{run}/retry", status_code=204)
 async def retry_run(request: Request, agent: Name, run: Name) -> None:
     """Queue a failed run again. It keeps the results of its steps."""
-    await (await admit(request, Need("retry", agent))).client.agent(agent).get_run(run).retry()
+    store = await admit(request, Need("retry", agent, run=run))
+    await auth_of(request).retry(request, store.client.agent(agent).get_run(run))
 
 
 @router.get("/v1/agents/{agent}/runs/{run}/output", **STREAM_ROUTE)
@@ -133,11 +137,14 @@ async def read_output(
     A `value` event has something that the run has emitted. A `reset` event means that its `step` is attempted again, so
     the earlier values of that step no longer count. The `end` event is the last one, and its value is the run's status.
     """
-    need = Need("read", agent)
-    store = await admit(request, need)
+    need = Need("read", agent, reads="output", run=run)
+    try:
+        store = await admit(request, need)
+    except Unavailable as error:
+        return failed_stream(error)
     if last_event_id == END:
         return Response(status_code=204, headers=HEADERS)
-    output = _Output(store.run_to_read(agent, run), last_event_id or after)
+    output = _Output(store.run_to_read(agent, run), last_event_id or after, auth_of(request))
     return EventStream(partial(output.follow, store.followed_runs), partial(admit, request, need))
 
 
@@ -154,17 +161,19 @@ async def list_questions(
     request: Request, agent: str | None = None, prefix: str | None = None, cursor: Cursor = "", limit: Limit = 100
 ) -> Response:
     """List the open questions of an `agent`, of those with a `prefix`, or of all agents, oldest first."""
-    need = agent_or_prefix(agent, prefix)
-    client = (await admit(request, need)).client
+    need = agent_or_prefix("questions", agent, prefix)
+    client, auth = (await admit(request, need)).client, auth_of(request)
     number_in(cursor.partition(" ")[0])
 
     async def following() -> AsyncGenerator[Question, None]:
         found = [each async for each in client.questions(agent=agent) if each.agent.startswith(need.prefix)]
         for question in sorted(found, key=_cursor_of):
-            if _cursor_of(question) > cursor:
+            if _cursor_of(question) > cursor and await auth.shows(request, question):
                 yield question
 
-    return await page(following(), limit, json_records.question, _cursor_of)
+    return await page(
+        following(), limit, lambda each: auth.redacted("questions", json_records.question(each)), _cursor_of
+    )
 
 
 @router.post("/v1/agents/{agent}/questions/{question}/answer", status_code=204)
@@ -172,8 +181,8 @@ async def answer_question(
     request: Request, agent: Name, question: Name, body: models.NewAnswer, idempotency_key: IdempotencyKey = None
 ) -> None:
     """Answer an open question. The first answer counts, and once the agent has taken it, the question is gone."""
-    store = await admit(request, Need("answer", agent))
-    await store.answer(agent, question, body.value, body.cause, idempotency_key)
+    store = await admit(request, Need("answer", agent, question_id=question))
+    await store.answer(agent, question, body.value, body.cause, idempotency_key, admitted_question(request))
 
 
 def _cursor_of(question: Question) -> str:
@@ -183,8 +192,8 @@ def _cursor_of(question: Question) -> str:
 class _Output:
     """The output of a run for one reader. It keeps the reader's place between its time slices on a node."""
 
-    def __init__(self, run: RunHandle[Any], after: str) -> None:
-        self._run, self._after = run, number_in(after, "after")
+    def __init__(self, run: RunHandle[Any], after: str, auth: Auth) -> None:
+        self._run, self._after, self._auth = run, number_in(after, "after"), auth
 
     async def follow(self, slicer: TimeSlicer, put: Put) -> None:
         if not (await self._run.status()).has_ended:  # Otherwise the first frame waits, since the output may be gone.
@@ -194,6 +203,12 @@ class _Output:
     async def _read(self, put: Put) -> None:
         async with aclosing(self._run.output(after=self._after)) as events:
             async for event in events:
-                data = encoded({"seq": event.seq, "value": event.value, "step": event.step, "attempt": event.attempt})
+                record: json_records.Record = {
+                    "seq": event.seq,
+                    "value": event.value,
+                    "step": event.step,
+                    "attempt": event.attempt,
+                }
+                data = encoded(self._auth.redacted("output", record))
                 await put(frame(END if event.kind == "end" else event.seq, event.kind, data))
                 self._after = event.seq

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import aclosing
-from typing import Any
+from typing import Any, NamedTuple
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
@@ -12,10 +12,21 @@ from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
 from tallystick.http.time_slices import TimeSlicer
 from tallystick.http.watches import Watches
+from tallystick.runs.questions import Question
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, run_info
+
+
+class OpenRun(NamedTuple):
+    """A run that has not ended. Later runs have higher numbers."""
+
+    agent: str
+    id: str
+    number: int
+    workflow: str
+    is_due: bool
 
 
 class Store:
@@ -35,6 +46,24 @@ class Store:
     def run_to_read(self, agent: str, run_id: str) -> RunHandle[Any]:
         """Return a run whose values keep their references, since the host's secrets must not reach its callers."""
         return RunHandle(self._workflows, self.client.agent(agent).name, run_id)
+
+    async def run(self, agent: str, run_id: str) -> workflow_pb2.RunInfo:
+        """Read a run without its arguments and result."""
+        check_text(agent=agent, id=run_id)
+        return (await self._workflows.get(agent, run_id, is_brief=True)).run
+
+    async def open_runs(self, prefix: str) -> list[OpenRun]:
+        """Return the runs of the agents with a prefix that have not ended, newest first."""
+        found = []
+        async for page in self._workflows.pages(prefix, "", "", [each for each in RunStatus if not each.has_ended]):
+            for run in page.runs:
+                is_due = run.started_unix_ms > 0 or run.due_unix_ms <= page.now_unix_ms
+                found.append(OpenRun(run.agent, run.id, run.number, run.workflow, is_due))
+        return found
+
+    async def question(self, agent: str, question_id: str) -> Question:
+        """Read a question, which may have its answer already."""
+        return await self._questions.get(agent, question_id)
 
     async def runs(
         self, agent: str, prefix: str, workflow: str, statuses: Iterable[RunStatus], below: int, limit: int
@@ -61,10 +90,12 @@ class Store:
             while not (await anext(responses)).is_last:
                 pass
 
-    async def answer(self, agent: str, question: str, value: JSON, cause: str, key: str | None) -> None:
+    async def answer(
+        self, agent: str, question: str, value: JSON, cause: str, key: str | None, expected: Question | None
+    ) -> None:
         """Answer a question with a key that the caller has chosen, or with the one that `Undecided` has named."""
         is_named = key is not None and key == pinned_key(
             key.rpartition(":")[0], "answer", self.client.namespace, question
         )
         named, own = (key, None) if is_named else (None, key)
-        await self._questions.answer(question, value, agent, None, cause, named, own_key=own)
+        await self._questions.answer(question, value, agent, None, cause, named, own_key=own, expected=expected)

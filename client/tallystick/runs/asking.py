@@ -23,6 +23,15 @@ WaitForAnswer: TypeAlias = Callable[[Call, Question, float | None], Awaitable[JS
 _ID_CHARS: Final = 10
 
 
+def is_asked_by_tallystick(question: Question) -> bool:
+    """Return whether it is a question of `Asking.has_happened`, whose answer can repeat an effect.
+
+    All releases store this text, and it must stay: a worker refuses a stored question that differs from its own.
+    """
+    text = question.value
+    return isinstance(text, str) and text.startswith("Did ") and f" happen? step '{ONCE}" in text.replace('"', "'")
+
+
 class Asking:
     """Asks people for one execution of a run.
 

@@ -206,11 +206,13 @@ class Questions:
         idempotency_key: str | None = None,
         *,
         own_key: str | None = None,
+        expected: Question | None = None,
     ) -> None:
         """Answer an open question. See `Client.answer`.
 
         Args:
             own_key: a key that the caller has chosen. It can't say which question is meant if an id is used again.
+            expected: answer only this question, and no later one with its id.
         """
         call = ("answer", self._namespace, question_id)
         pin = pin_in(idempotency_key, *call) if idempotency_key else ""
@@ -223,6 +225,8 @@ class Questions:
         if not names:
             raise _not_found(question_id)
         question, is_answered = await self._read(self._agent(names[0]), question_id)
+        if expected not in (None, question):
+            raise _not_found(question_id)
         log = self._agent(owned(names[0], question.agent))
         asked = digest_of(question.to_json())  # It includes the time, so it differs if the question is asked again.
         pinned, _, key = pin.partition(".")
@@ -240,6 +244,12 @@ class Questions:
             reason=Reason.QUESTION_ANSWERED,
             metadata={"question": question_id},
         )
+
+    async def get(self, agent: str, question_id: str) -> Question:
+        """Return a question that has not ended, with or without an answer. Raises `NotFound` if there is none."""
+        with suppress(Invalid):  # No question has an id that is not a valid name.
+            return (await self._read(self._agent(question_log(agent, question_id)), question_id))[0]
+        raise _not_found(question_id)
 
     async def open(
         self, agent: str | None, timeout_s: float | None, limit: int | None = None

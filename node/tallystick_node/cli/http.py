@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _SECRET: Final = re.compile(r"[!-~]{16,1024}")
 _ORIGIN: Final = re.compile(r"https?://[a-z0-9.:\[\]-]+")
+_REACHED_AS_LOCALHOST: Final = ("127.0.0.1", "[::1]", "0.0.0.0", "[::]")  # noqa: S104 - these are only compared
 _BACKLOG: Final = 2048
 _LOOK_S: Final = 0.1
 _GRACE_S: Final = 2.0
@@ -102,7 +103,7 @@ def http(
         address, port = listener.getsockname()[:2]
         shown = f"[{address}]" if ":" in address else address
         hosts = None if allow_remote and not names else _hosts((shown, "localhost", *names), port)
-        lines = [f"The API is at {'https' if https_cert else 'http'}://{shown}:{port}"]
+        lines = [f"The API is at {'https' if https_cert else 'http'}://{_name_for_pages(shown, origins)}:{port}"]
         auth: BearerAuth
         if forward_tokens:
             auth = ForwardedTokenAuth(lambda token: _connect(connection, actor, token), hosts, origins)
@@ -221,6 +222,12 @@ def _origin(text: str) -> str:
             f"--allow-origin needs a scheme and a host, as in http://localhost:5173, not {text!r}", ExitCode.USAGE
         )
     return origin.removesuffix(":443" if origin.startswith("https") else ":80")  # as browsers write it
+
+
+def _name_for_pages(address: str, origins: Sequence[str]) -> str:
+    """Return the host to print. To a page on localhost, 127.0.0.1 is another site, which gets no cookie."""
+    has_local_page = any(re.fullmatch(r"https?://localhost(:\d+)?", origin) for origin in origins)
+    return "localhost" if has_local_page and address in _REACHED_AS_LOCALHOST else address
 
 
 def _hosts(names: Sequence[str], port: int) -> set[str]:

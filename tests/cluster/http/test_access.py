@@ -1,6 +1,7 @@
 """The three ways in which the HTTP API admits requests."""
 
 import re
+import socket
 import ssl
 import subprocess
 import sys
@@ -11,34 +12,14 @@ from fastapi import HTTPException
 import tallystick
 import tallystick.sync
 from tallystick import TLS, ops
-from tallystick.http import Need, create_app, limits
+from tallystick.http import create_app, limits
 from tallystick.http.app import application
 from tallystick.http.auth import ForwardedTokenAuth
 from tests.cluster.harness.access import AccessCluster, grant, make_certs
 from tests.cluster.harness.tokens import entries, new_token
+from tests.cluster.http.routes import NEEDS, NOTE
 from tests.support.http_api import HttpCommand, events, http_client, refusal, served
 from tests.wait import until
-
-NOTE = {"kind": "note"}
-NEEDS = {
-    "GET agents?prefix=p": (None, Need("read", prefix="p")),
-    "GET agents/a%2Fb/state": (None, Need("read", "a/b")),
-    "GET agents/a/log": (None, Need("read", "a")),
-    "POST agents/a/log": (NOTE, Need("write", "a")),
-    "GET agents/a/checkpoints": (None, Need("read", "a")),
-    "POST agents/a/checkpoints": ({"name": "c"}, Need("write", "a")),
-    "GET events?agent=a": (None, Need("read", "a")),
-    "GET contexts/c": (None, Need("read", context="c")),
-    "POST agents/a/runs": ({"workflow": "w"}, Need("start", "a", workflow="w")),
-    "GET runs": (None, Need("read")),
-    "GET agents/a/runs/r": (None, Need("read", "a")),
-    "POST agents/a/runs/r/cancel": (None, Need("cancel", "a")),
-    "POST agents/a/runs/r/retry": (None, Need("retry", "a")),
-    "GET agents/a/runs/r/output": (None, Need("read", "a")),
-    "POST agents/a/messages": ({"message": 1}, Need("send", "a")),
-    "GET questions?prefix=p": (None, Need("read", prefix="p")),
-    "POST agents/a/questions/q/answer": ({"value": True}, Need("answer", "a")),
-}
 
 
 async def test_the_host_decides_on_every_route(http, rules):
@@ -49,9 +30,62 @@ async def test_the_host_decides_on_every_route(http, rules):
         assert refusal(await http.request(*route.split(), json=body)) == (403, "DENIED")
 
     assert asked == [need for _, need in NEEDS.values()]
+    reads = "agents state log checkpoints events context runs run output questions"
+    assert " ".join(need.reads for need in asked if need.action == "read") == reads
     document = (await http.get(http.base_url.join("../openapi.json"))).json()
     assert sum(map(len, document["paths"].values())) == len(NEEDS)
     assert document["servers"] == [{"url": "/store"}]
+
+
+async def open_question(client, text):
+    with pytest.raises(TimeoutError):
+        await client.agent("a").ask(text, id="q", timeout_s=0)
+
+
+async def test_a_need_has_the_facts_of_its_request(http, client, rules):
+    asked = []
+    rules.append(lambda request, need: asked.append(need))
+    await client.agent("a").start("w", id="r")
+    await open_question(client, "Sure?")
+
+    await http.post("agents/a/runs", json={"workflow": "w", "args": 1, "kwargs": {"k": "text"}, "if_busy": "interrupt"})
+    await http.post("agents/a/questions/q/answer", json={})
+    await http.get("agents/a/state?seq=0&branch=b")
+    await http.post("agents/a/log?branch=b", json={})
+    for method, path in (("POST", "/cancel?force=true"), ("POST", "/retry"), ("GET", ""), ("GET", "/output")):
+        await http.request(method, f"agents/a/runs/r{path}")
+
+    start, answer, read, write, *of_run = asked
+    assert (start.arguments, start.if_busy) == ({"args": 1, "kwargs": {"k": "text"}}, "interrupt")
+    assert (answer.question.value, answer.is_asked_by_tallystick) == ("Sure?", False)
+    assert (read.reads, read.branch, write.branch) == ("history", "b", "b")
+    assert {(need.run, need.run_workflow, need.workflow) for need in of_run} == {("r", "w", "")}
+    assert [need.force for need in of_run] == [True, False, False, False]
+
+
+async def test_a_request_reaches_only_the_run_or_question_for_which_it_was_admitted(http, client, rules):
+    async def allow(request, need):
+        await client.agent("a").start("w", id="r")
+        await client.withdraw("q", agent="a")
+        await open_question(client, f"Another one, after {need.action}?")
+        return True
+
+    rules.append(allow)
+    await open_question(client, "Sure?")
+    assert refusal(await http.post("agents/a/runs/r/cancel")) == (404, "RUN_NOT_FOUND")
+    assert refusal(await http.post("agents/a/questions/q/answer", json={"value": True})) == (404, "QUESTION_NOT_FOUND")
+
+
+async def test_a_stream_is_not_refused_while_its_run_cannot_be_looked_up():
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        async with (
+            tallystick.connect(f"127.0.0.1:{silent.getsockname()[1]}", timeout_s=0.1) as client,
+            served(create_app(client, allow=lambda request, need: need.run_workflow == "w")) as url,
+            http_client(url) as http,
+            events(http, "/v1/agents/a/runs/r/output") as stream,
+        ):
+            assert [(each["event"], each["status"]) for each in await stream.take()] == [("problem", 503)]
 
 
 async def test_a_user_sees_nothing_of_others_and_loses_a_stream_at_logout(http, client, rules, monkeypatch):
@@ -104,6 +138,9 @@ async def test_the_command_needs_its_secret_its_host_and_an_allowed_origin(folde
             ):
                 assert (await http.get("/v1/agents", headers={header: allowed})).status_code == 200
                 assert refusal(await http.get("/v1/agents", headers={header: other})) == (403, "DENIED")
+
+            assert (await stranger.get("/healthz", headers={"Host": "other.example"})).json() == {"status": "ok"}
+            assert refusal(await http.delete("/v1/session", headers={"If-Match": '"1"'}))[0] == 400
 
             stranger.cookies = (await http.post("/v1/session")).cookies
             (cookie,) = stranger.cookies.values()

@@ -6,6 +6,7 @@ import pytest
 
 from tallystick import ops
 from tallystick.http import limits
+from tests.cluster.http.routes import NEEDS
 from tests.support.http_api import refusal
 
 JSON = {"Content-Type": "application/json"}
@@ -153,3 +154,30 @@ async def test_a_context_is_read(http, client):
     assert (await http.get("contexts/team%2Fplan")).json()["content"] == {"spent": 3, "notes": "Hello"}
     assert (await http.get("contexts/team%2Fplan?version=first")).json()["content"] == {"spent": 3}
     assert refusal(await http.get("contexts/other")) == (404, "CONTEXT_NOT_FOUND")
+
+
+@pytest.mark.parametrize(("path", "body"), [("log", {"kind": "note"}), ("checkpoints", {"name": "c"})])
+async def test_a_state_tag_does_not_survive_a_deletion(http, client, path, body):
+    async def write(tag):
+        return await http.post(f"agents/a/{path}", json=body, headers={"If-Match": tag, "Idempotency-Key": "k"})
+
+    old = (await http.post("agents/a/log", json=setting("/n", 1))).headers
+    await client.agent("a").delete()
+    assert refusal(await write(old["state-tag"])) == (412, "SEQ_CONFLICT")
+    await client.agent("a").append(ops.replace([1]))
+    assert refusal(await write(old["state-tag"])) == (412, "SEQ_CONFLICT")
+
+    new = (await http.get("agents/a/state?path=/0")).headers
+    assert new["etag"] == old["etag"] == '"1"'
+    first, again = [(await write(new["state-tag"])).raise_for_status().headers["state-tag"] for _ in range(2)]
+    assert first == again == (await http.get("agents/a/state")).headers["state-tag"]
+
+
+async def test_no_write_ignores_a_condition(http, client):
+    await client.agent("a").append(ops.set("/n", 1))
+    for route, (body, need) in NEEDS.items():
+        if need.action != "read":
+            matches = [("If-Match", '"1"'), ("If-Match", '"7"')][: 2 if need.action == "write" else 1]
+            for headers in (matches, [("If-None-Match", "*")], [("If-Unmodified-Since", "x")]):
+                answer = await http.request(*route.split(), json=body, headers=headers)
+                assert (answer.status_code, answer.json()["metadata"]) == (400, {"field": headers[0][0]})

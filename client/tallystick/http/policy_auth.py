@@ -1,0 +1,161 @@
+"""Enforces a `Policy`: what a user may ask for, what the answers show her, and how many runs she may have."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from typing import Any, Final, cast
+from weakref import WeakValueDictionary
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+
+from tallystick._client import Client
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._model.json_records import Record
+from tallystick._model.log import MAIN
+from tallystick.errors import NotFound, QuotaExceeded, Reason, Unavailable, Undecided
+from tallystick.http.auth import Auth, Start, result_of, with_stored_facts
+from tallystick.http.need import Need, Reads
+from tallystick.http.policy import Policy
+from tallystick.http.store import OpenRun, Store
+from tallystick.runs.asking import is_asked_by_tallystick
+from tallystick.runs.questions import Question
+from tallystick.workflows.handle import RunHandle
+from tallystick.workflows.store import IfBusy
+
+_OF_RUN: Final = ("agent", "id", "workflow", "status", "created", "due", "started", "ended", "wants_message")
+_SHOWN: Final[Mapping[Reads, tuple[str, ...]]] = {
+    "agents": ("agent", "seq", "time", "revision", "log_size_bytes"),
+    "state": ("state", "seq", "time", "revision", "state_version"),
+    "runs": _OF_RUN,
+    "run": _OF_RUN,
+    "output": ("seq", "value", "step", "attempt"),
+    "questions": ("id", "agent", "value", "response_schema", "asked"),
+}
+"""What users may read, and the members that they get. A new route or member stays hidden until it is added here."""
+
+_EMPTY: Final[Record] = {"detail": "", "questions": (), "recoveries": 0, "usage": {}} | dict.fromkeys(
+    ("checkpoint", "parent", "arguments", "result", "error")
+)
+"""The values of hidden members that the OpenAPI document requires."""
+
+_PREFIX: Final = "tallystick.prefix"
+
+
+class PolicyAuth(Auth):
+    """Serves the users of an application with its client, as far as its policy allows."""
+
+    def __init__(self, client: Client, policy: Policy) -> None:
+        self._store, self._policy = Store(client), policy
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # of users who are adding a run
+
+    def enter(self, request: Request, *, takes_cookie: bool) -> AbstractContextManager[Store]:  # noqa: ARG002
+        """Return the application's store."""
+        return nullcontext(self._store)
+
+    async def check(self, request: Request, need: Need) -> None:
+        """Check the user first, so that a visitor causes no work and learns nothing about the agents of others."""
+        user = await result_of(self._policy.user(request))
+        if user is None or user == "":
+            raise HTTPException(401, "the request needs a user who is logged in")
+        prefix = request.scope[_PREFIX] = self._policy.prefix_of(user)
+        _require(f"use agents whose names don't begin with {prefix}", need.is_within(prefix))
+        if need.action == "read":
+            _require(f"read the {need.reads}", need.reads in _SHOWN)
+            _require("read other branches", need.branch in ("", MAIN))
+        else:
+            await self._check_change(request, need)
+
+    async def _check_change(self, request: Request, need: Need) -> None:
+        policy = self._policy
+        match need.action:
+            case "start":
+                _require("start this workflow", need.workflow in policy.start)
+                body = await request.json()
+                _require("pass these arguments", policy.may_start(need.workflow, body))
+                for option in ("at", "delay_s", "timeout_s"):  # A timeout is a way to cancel.
+                    _require(f"set {option}", body.get(option) is None)
+            case "retry":
+                run = await self._store.run_to_read(need.agent, need.run).info()
+                _require("retry a run that she may not start", policy.may_start(run.workflow, run.arguments))
+            case "cancel":
+                _require("force a cancel", not need.force)
+                _require("cancel this run", (await self._store.run(need.agent, need.run)).workflow in policy.cancel)
+            case "answer":
+                question = (await with_stored_facts(request, need)).question  # Without one, `admit` answers with 404.
+                _require("answer this question", question is None or await self.shows(request, question))
+            case _:
+                _require(f"{need.action} to an agent", need.action == "send" and policy.send)
+
+    async def shows(self, request: Request, question: Question) -> bool:
+        """Return whether the user may answer a question."""
+        may_answer = self._policy.answer
+        if may_answer is None or question.branch != MAIN or is_asked_by_tallystick(question):
+            return False
+        return await result_of(may_answer(request, question)) is True
+
+    def redacted(self, reads: Reads, record: Record) -> Record:
+        """Return the members that users may see."""
+        shown = {name: record[name] for name in _SHOWN[reads]} | {
+            name: _EMPTY[name] for name in _EMPTY if name in record
+        }
+        if reads == "run" and self._policy.may_start(str(record["workflow"]), cast("JSON", record["arguments"])):
+            shown["arguments"] = record["arguments"]
+        if shown.get("step"):  # The name of a step has the values of its `once_per`.
+            shown["step"] = digest_of(str(shown["step"]))
+        return shown
+
+    async def start(self, request: Request, agent: str, run_id: str | None, if_busy: IfBusy, start: Start) -> str:
+        """Start a run within the user's limit.
+
+        A node would also interrupt a run that has arrived after the check, so this cancels just the checked ones.
+        """
+        async with self._open_runs(request) as open_runs:
+            known = None
+            with suppress(NotFound):
+                known = await self._store.run(agent, run_id) if run_id else None
+            earlier = [run for run in open_runs if known is None or run.number < known.number]
+            interrupted = [run for run in earlier if if_busy == "interrupt" and run.agent == agent and run.is_due]
+            if known is None:  # A repeated request adds no run.
+                may_cancel = self._policy.cancel.issuperset(run.workflow for run in interrupted)
+                _require("interrupt a run that she may not cancel", may_cancel)
+                self._check_limit(set(open_runs).difference(interrupted))
+            started = (await start("queue" if if_busy == "interrupt" else if_busy)).id
+            try:
+                for run in interrupted:  # The newest comes first, so none begins because the one before it has ended.
+                    if run.workflow in self._policy.cancel:
+                        await self._store.client.agent(agent).get_run(run.id).cancel()
+            except (Unavailable, Undecided) as error:
+                raise Undecided(error.message, metadata={"idempotency_key": started}) from error
+            return started
+
+    async def retry(self, request: Request, run: RunHandle[Any]) -> None:
+        """Retry a run within the user's limit."""
+        async with self._open_runs(request) as open_runs:
+            self._check_limit(set(open_runs))
+            await run.retry()
+
+    @asynccontextmanager
+    async def _open_runs(self, request: Request) -> AsyncIterator[list[OpenRun]]:
+        """Yield the user's open runs. Her other requests to this process add none meanwhile."""
+        prefix = request.scope[_PREFIX]
+        async with self._locks.setdefault(prefix, asyncio.Lock()):
+            yield await self._store.open_runs(prefix)
+
+    def _check_limit(self, open_runs: set[OpenRun]) -> None:
+        limit = self._policy.max_open_runs
+        if sum(run.workflow in self._policy.start for run in open_runs) >= limit:
+            raise QuotaExceeded(
+                f"the user has reached her limit of unfinished runs, which is {limit}",
+                reason=Reason.RUN_QUOTA,
+                metadata={"limit": str(limit)},
+                advice="Wait until one of them has ended, or cancel one.",
+            )
+
+
+def _require(what: str, is_allowed: object) -> None:
+    if not is_allowed:
+        raise HTTPException(403, f"the application's policy does not let the user {what}")

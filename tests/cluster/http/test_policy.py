@@ -1,0 +1,191 @@
+"""What the users of an application can do and see with a `Policy`."""
+
+import asyncio
+from urllib.parse import quote
+
+import pytest
+
+import tallystick
+from tallystick import ops
+from tallystick.http import Policy, create_app, models
+from tallystick.http.store import Store
+from tests.cluster.http.routes import NEEDS
+from tests.support.http_api import events, http_client, refusal, served
+from tests.wait import until
+
+NAME, CHAT = "chat/ann/1", "agents/chat%2Fann%2F1"
+
+
+@tallystick.step(name="policy_look_up", once_per="account")
+async def look_up(account):
+    await tallystick.emit("looking")
+    return "internal result"
+
+
+@tallystick.step(name="policy_pay", once_per="order")
+async def pay(order):
+    raise TimeoutError("internal error")
+
+
+@tallystick.workflow(name="policy_turn")
+async def turn(agent, text, note="", language="en"):
+    if text == "pay":
+        await pay(17)
+    if text == "fail":
+        raise ConnectionError("internal error")
+    await agent.append(ops.set("/text", text), checkpoint="internal-checkpoint")
+    tallystick.usage(internal_cost=1)
+    return await look_up("internal-account")
+
+
+@tallystick.workflow(name="policy_payout")
+async def payout(agent):
+    raise ConnectionError("internal error")
+
+
+@pytest.fixture
+def options():
+    return {}
+
+
+@pytest.fixture
+async def http(client, options):
+    async def user(request):
+        return request.headers.get("x-user")
+
+    policy = Policy(user=user, agents="chat/{user}/", start={turn: ["text", "language"]}, **options)
+    async with (
+        served(create_app(client, allow=policy)) as url,
+        http_client(f"{url}/v1/", headers={"X-User": "ann"}) as made,
+    ):
+        yield made
+
+
+async def say(http, run_id, text="Hello", chat=CHAT, **members):
+    return await http.post(f"{chat}/runs", json={"workflow": turn.name, "args": [text], "id": run_id, **members})
+
+
+async def statuses(client):
+    return {run.id: run.status async for run in client.runs()}
+
+
+async def asked(client, count):
+    async def listed():
+        found = [each async for each in client.questions()]
+        return len(found) == count and found
+
+    return await until(listed, f"there are {count} questions")
+
+
+async def test_every_route_needs_a_login_and_one_of_her_agents(http):
+    for route, (body, _) in NEEDS.items():
+        assert refusal(await http.request(*route.split(), json=body, headers={"X-User": ""}))[0] == 401
+        assert refusal(await http.request(*route.split(), json=body))[0] == 403
+    for user, name in (("auth0|123", "chat/auth0@7C123/1"), ("ann/x", "chat/ann@2Fx/1")):
+        chat = f"agents/{quote(name, safe='')}"
+        assert refusal(await say(http, "1", chat=chat))[0] == 403
+        http.headers["X-User"] = user
+        assert (await say(http, "1", chat=chat)).status_code == 202
+    assert refusal(await http.get("agents?prefix=chat/ann/x/"))[0] == 403
+
+
+async def test_she_reads_her_state_output_and_status_and_nothing_internal(http, client, folder):
+    async with (
+        tallystick.connect(folder, namespace=client.namespace, actor="internal-worker", timeout_s=60) as staff,
+        staff.worker(turn),
+    ):
+        await say(http, "1")
+        await staff.agent(NAME).start(turn, "fail", note="internal note", id="2")
+        async with events(http, f"{CHAT}/runs/1/output") as stream:
+            output = await stream.take()
+        paths = [f"{CHAT}/{path}" for path in ("runs/1", "runs/2?wait_s=60", "state")]
+        paths += ["runs?prefix=chat/ann/", "agents?prefix=chat/ann/", "agents?prefix=chat/ann/&order=newest"]
+        done, failed, state, runs, *agents = answers = [(await http.get(path)).json() for path in paths]
+
+    assert "internal" not in str([answers, output])
+    assert [each["value"] for each in output] == ["looking", "done"]
+    assert (done["arguments"]["args"], failed["status"], state["state"]) == (["Hello"], "failed", {"text": "Hello"})
+    documented = [(done, models.Run), (state, models.State), (runs["items"][0], models.RunSummary)]
+    for record, model in (*documented, *((page["items"][0], models.Agent) for page in agents)):
+        assert record.keys() == model.__required_keys__
+    for path in ("log", "checkpoints", "state?seq=0", "state?checkpoint=c", "state?branch=b"):
+        assert refusal(await http.get(f"{CHAT}/{path}"))[0] == 403
+    for path in (f"events?agent={NAME}", "contexts/chat%2Fann%2F1"):
+        assert refusal(await http.get(path))[0] == 403
+
+
+async def test_what_the_policy_does_not_name_is_refused(http, client):
+    assert (await say(http, "1", kwargs={"language": "de"})).status_code == 202
+    for members in (
+        {"workflow": payout.name, "args": []},
+        {"kwargs": {"note": "x"}},
+        {"args": ["Hello", "x"]},
+        {"args": "H"},
+        {"delay_s": 1},
+        {"at": "2040-01-01T00:00:00Z"},
+        {"timeout_s": 0},
+        {"if_busy": "interrupt"},
+    ):
+        assert refusal(await say(http, "2", **members))[0] == 403
+    for path in ("log", "checkpoints", "messages", "runs/1/cancel"):
+        assert refusal(await http.post(f"{CHAT}/{path}", json={}))[0] == 403
+    assert await statuses(client) == {"1": "queued"}
+
+
+@pytest.mark.parametrize("options", [{"cancel": [turn], "send": True}])
+async def test_she_stops_only_the_runs_that_she_may_cancel(http, client, monkeypatch):
+    await client.agent(NAME).start(payout, id="tomorrow", at=86400)
+    await say(http, "1")
+    await say(http, "2", if_busy="interrupt")
+    await say(http, "3")
+    assert (await say(http, "2", if_busy="interrupt")).status_code == 202  # A repetition leaves later runs alone.
+    assert await statuses(client) == {"tomorrow": "queued", "1": "cancelled", "2": "queued", "3": "queued"}
+
+    async def with_a_late_run(store, prefix, listed=Store.open_runs):
+        found = await listed(store, prefix)
+        await client.agent(NAME).start(payout, id="late")
+        return found
+
+    monkeypatch.setattr(Store, "open_runs", with_a_late_run)
+    assert (await say(http, "4", if_busy="interrupt")).status_code == 202
+    assert refusal(await say(http, "5", if_busy="interrupt"))[0] == 403
+    for path, status in (("late/cancel", 403), ("4/cancel?force=true", 403), ("none/cancel", 404), ("4/cancel", 204)):
+        assert (await http.post(f"{CHAT}/runs/{path}")).status_code == status
+    assert {run.id async for run in client.runs(status="queued")} == {"tomorrow", "late"}
+    assert (await http.post(f"{CHAT}/messages", json={"message": 1})).status_code == 204
+
+
+@pytest.mark.parametrize("options", [{"max_open_runs": 3}])
+async def test_she_retries_only_what_she_may_start_and_has_a_limit_of_open_runs(http, client):
+    async with client.worker(turn, payout):
+        await client.agent(NAME).start(payout, id="payout")
+        await client.agent(NAME).start(turn, "fail", note="of the staff", id="staff")
+        await say(http, "1", "fail")
+        await say(http, "2", "fail")
+        await http.get(f"{CHAT}/runs/2?wait_s=60")
+    for run_id, status in (("payout", 403), ("staff", 403), ("1", 204)):
+        assert (await http.post(f"{CHAT}/runs/{run_id}/retry")).status_code == status
+
+    await client.agent("chat/anna/1").start(turn, "Hello")
+    for _ in range(2):  # The repetition of an accepted request is accepted at the limit too.
+        answers = await asyncio.gather(*(say(http, "1", chat=f"{CHAT}-{number}") for number in range(6)))
+        assert sorted(each.status_code for each in answers) == [202] * 2 + [429] * 4
+    assert refusal(await http.post(f"{CHAT}/runs/2/retry")) == (429, "RUN_QUOTA")
+
+
+@pytest.mark.parametrize("options", [{}, {"answer": lambda request, question: question.id != "of-staff"}])
+async def test_she_answers_only_her_own_questions_and_never_those_of_tallystick(http, client, options):
+    for question_id in ("of-staff", "hers"):
+        with pytest.raises(TimeoutError):
+            await client.agent(NAME).ask("Did it happen? Please say.", id=question_id, timeout_s=0)
+    async with client.worker(turn, grace_s=0):
+        await say(http, "1", "pay")
+        await say(http, "2", "pay")
+        questions = await asked(client, 3)
+
+    hers = ["hers"] if options else []
+    assert [each["id"] for each in (await http.get("questions?prefix=chat/ann/")).json()["items"]] == hers
+    for question in questions * 2:
+        path = f"{CHAT}/questions/{question.id}/answer"
+        answer = await http.post(path, json={"value": False}, headers={"Idempotency-Key": "k"})
+        assert answer.status_code == (204 if question.id in hers else 403)
