@@ -19,26 +19,29 @@ from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedS
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
 from tallystick._model.status import EndpointStatus, NodeStatus
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment, SystemEnvironment
-from tallystick._rpc.paged_read import PagedRead
+from tallystick._rpc.session import Session
 from tallystick._rpc.tls import TLS, Certificates
 from tallystick._rpc.token import Token, TokenLike
 from tallystick._rpc.watch import watch
+from tallystick._shared.calls import ClientCalls
+from tallystick._shared.keyed_locks import KeyedLocks
+from tallystick._shared.paged_read import PagedRead
 from tallystick._util.extras import install_advice
 from tallystick._util.shield import shield
 from tallystick.access import Access
 from tallystick.agents.agent import Agent
 from tallystick.agents.overview import read_overview
 from tallystick.agents.reads import Parts, list_states
-from tallystick.branches import fork_team
+from tallystick.agents.workflow_agent import workflow_log
 from tallystick.causality.queries import changed, compare, watch_changed
 from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
 from tallystick.contexts.node_records import Verified
 from tallystick.contexts.registry import Contexts
 from tallystick.errors import Invalid
-from tallystick.leases.lease import DEFAULT_TTL_S
+from tallystick.history.branches import fork_team
+from tallystick.leases.lease import DEFAULT_TTL_S, ClientLeases
 from tallystick.leases.renewals import Renewals
 from tallystick.payloads.payloads import Payloads
 from tallystick.retention import Retention
@@ -61,6 +64,7 @@ from tallystick.workflows.worker import CONCURRENCY, GRACE_S, Worker, run_here
 
 if TYPE_CHECKING:
     from tallystick._folder.early_start import EarlyStart
+    from tallystick._folder.holders import HolderLocks
     from tallystick._model.cursor import Cursor
     from tallystick.contexts.context import Context
     from tallystick.contexts.stored_context import StoredContext
@@ -103,28 +107,30 @@ class Client:
         runtime = outside or SystemEnvironment()
         pool = _endpoints_of(addresses, tls, bearer, folder, runtime, pinned=pinned, keys=keys, early=early)
         versions = SchemaVersionCache(KnownSchemas(schemas))
-        calls = _traced_calls() if tracing else Calls
-        observing = _trackers(observe)
-        self._calls = calls(
-            pool, timeout_s=timeout_s, runtime=runtime, versions=versions, observing=observing, token=bearer
-        )
-        self._calls.store_keys, self._calls.guard = keys, _guard_of(entries, self._calls, redact=redact)
-        self._previews = previews
-        self._secrets = Secrets(self._calls, entries)
-        self._calls.renewals, self._calls.client = Renewals(self._calls), self
-        if folder is not None:
-            from tallystick._folder.holders import HolderLocks
+        kind = _traced_calls() if tracing else ClientCalls
+        calls = kind(pool, timeout_s=timeout_s, runtime=runtime, token=bearer)
+        calls.versions, calls.trackers, calls.store_keys = versions, _trackers(observe), keys
+        calls.running_steps, calls.contexts_session = KeyedLocks(), Session()
+        calls.guard, calls.has_previews = _guard_of(entries, calls, redact=redact), previews
+        calls.before_write = None if calls.guard is None else calls.guard.request
+        self._secret_entries = entries
+        self._namespace = namespace
+        self._consistency = consistency
+        self._actor = calls.actor = actor
+        self._data_folder = Path(data_folder) if data_folder is not None else None
+        self._use(calls, None if folder is None else _holder_locks(folder))
 
-            self._calls.holders = HolderLocks(folder)
+    def _use(self, calls: ClientCalls, holders: HolderLocks | None) -> None:
+        """Make the parts that send through `calls`."""
+        namespace, actor, consistency = self._namespace, self._actor, self._consistency
+        self._calls = calls
+        calls.client, calls.leases = self, ClientLeases(calls, Renewals(calls), holders)
+        self._secrets = Secrets(calls, self._secret_entries, calls.guard)
         self._members = Members(self._calls)
         self._payloads = Payloads(self._calls, namespace=namespace, actor=actor, consistency=consistency)
         self._contexts = Contexts(self._calls, namespace=namespace, actor=actor, consistency=consistency)
-        self._namespace = namespace
-        self._consistency = consistency
-        self._actor = actor
         self._questions = Questions(self._calls, namespace, self.agent)
         self._workflows = WorkflowStore(self._calls, namespace, actor)
-        self._data_folder = Path(data_folder) if data_folder is not None else None
 
     def __repr__(self) -> str:
         return f"Client({','.join(self.endpoints)!r}, namespace={self._namespace!r})"
@@ -818,7 +824,7 @@ class Client:
         return WriterIdClient(self._calls, namespace=self._namespace, actor=self._actor)
 
     def _worker(self, workflows: Sequence[Workflow[Any]], blocking: Blocking | None, **options: Any) -> Worker:
-        return Worker(self._workflows, workflows, blocking=blocking, **options)
+        return Worker(self._workflows, workflow_log, workflows, blocking=blocking, **options)
 
     async def _run_workflow(
         self,
@@ -834,7 +840,7 @@ class Client:
         name, arguments = stored_call(workflow, args, kwargs)
         request = start_request(ref, name, None, None, None, "queue" if resume else "interrupt")
         request.continues = resume
-        return await run_here(self._workflows, workflow, request, arguments, ttl_s, blocking)
+        return await run_here(self._workflows, workflow_log, workflow, request, arguments, ttl_s, blocking)
 
     def _paged(self, consistency: Consistency | None, timeout_s: float | None) -> PagedRead:
         return PagedRead(self._calls, consistency or self._consistency, timeout_s)
@@ -845,17 +851,23 @@ class Client:
         await self._calls.endpoints.close()
         if self._calls.guard is not None:
             self._calls.guard.fetcher.close()
-        if self._calls.holders is not None:
-            self._calls.holders.close()
+        if self._calls.leases.holders is not None:
+            self._calls.leases.holders.close()
 
 
-def _traced_calls() -> type[Calls]:
+def _traced_calls() -> type[ClientCalls]:
     """Return the class of calls with spans. Raises `Invalid` if OpenTelemetry is not installed."""
     try:
         from tallystick._rpc.tracing import TracedCalls
     except ImportError as error:
         raise Invalid(f"tracing needs OpenTelemetry: {install_advice('otel')}") from error
-    return TracedCalls
+    return type("TracedClientCalls", (TracedCalls, ClientCalls), {})
+
+
+def _holder_locks(folder: Path) -> HolderLocks:
+    from tallystick._folder.holders import HolderLocks
+
+    return HolderLocks(folder)
 
 
 def _trackers(observe: bool | Literal["task"]) -> ReadTracker | TaskReadTrackers:
@@ -886,7 +898,7 @@ def _secret_entries(given: Iterable[SecretSource | SubjectKeys]) -> tuple[Secret
     return entries
 
 
-def _guard_of(entries: Sequence[object], calls: Calls, *, redact: bool) -> Guard | None:
+def _guard_of(entries: Sequence[object], calls: ClientCalls, *, redact: bool) -> Guard | None:
     """Return the guard of a client; None if it has nothing to redact."""
     sources = [each for each in entries if isinstance(each, SecretSource)]
     if not (sources or redact):

@@ -54,7 +54,7 @@ async def job(agent, *seconds, note=""):
 def test_a_run_has_its_reason_cost_parallel_steps_attempts_and_children():
     async def scenario(cluster):
         async with cluster.connect() as client:
-            client._previews = True
+            client._calls.has_previews = True
             await demo_runs.write(client)
             agent = client.agent(demo_runs.AGENT)
             doing = await doing_of(agent)

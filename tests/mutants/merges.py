@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tallystick.branches import Branches
 from tallystick.history.branch_point import BranchPoint, MergeBases
+from tallystick.history.branches import Branches
 from tallystick_node.core import merges
 from tests.mutants.guard import Guard, replaced, run_plan
 from tests.seeds.seed import Plan

@@ -15,10 +15,10 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextvars import copy_context
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
-from tallystick._blocking.caller_thread import CallerThread, result_of, run_with_callbacks
 from tallystick._rpc.forks import check_real_threads, forked_error
+from tallystick._util.caller_thread import CallerThread, result_of, run_with_callbacks
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Reason, Unavailable, Undecided
 
@@ -34,14 +34,14 @@ class Portal:
 
     def __init__(self) -> None:
         check_real_threads()
-        self._loop = asyncio.new_event_loop()
+        self.loop = asyncio.new_event_loop()
         self._lock = threading.Lock()
         self._closed = False
         self._pid = os.getpid()
-        self._thread = threading.Thread(target=_serve, args=(self._loop,), name="tallystick", daemon=True)
+        self._thread = threading.Thread(target=_serve, args=(self.loop,), name="tallystick", daemon=True)
         self._thread.start()
         # for clients that are never closed: runs when the client is garbage collected, or when the program ends
-        self._stop = weakref.finalize(self, _stop, self._loop, self._thread)
+        self._stop = weakref.finalize(self, _stop, self.loop, self._thread)
 
     def run(self, coroutine: Coroutine[object, None, T]) -> T:
         """Run a coroutine and return its result.
@@ -78,7 +78,7 @@ class Portal:
         Raises: as `run`.
         """
         try:
-            return run_with_callbacks(self._loop, self.submit, make)
+            return run_with_callbacks(self.loop, self.submit, make)
         except concurrent.futures.CancelledError:
             raise Undecided("the client was closed before the call finished") from None
 
@@ -91,7 +91,7 @@ class Portal:
                 return
             self._closed = True
         try:
-            asyncio.run_coroutine_threadsafe(_cancel_all(last), self._loop).result()
+            asyncio.run_coroutine_threadsafe(_cancel_all(last), self.loop).result()
         finally:
             self._stop()
 
@@ -109,7 +109,7 @@ class Portal:
         context.run(caller_thread.set, threading.current_thread())
         with self._lock:
             if not self._closed:
-                return context.run(asyncio.run_coroutine_threadsafe, coroutine, self._loop)
+                return context.run(asyncio.run_coroutine_threadsafe, coroutine, self.loop)
         coroutine.close()
         raise Unavailable("the client is closed", reason=Reason.STOPPING)
 
@@ -179,6 +179,11 @@ async def _called(function: Callable[[], T]) -> T:
 
 async def _step(inner: AsyncGenerator[T, None]) -> T:
     return await anext(inner)
+
+
+def unwrapped(blocking: Any) -> tuple[Portal, Any]:
+    """Return the portal of an object of the blocking client, and the asynchronous object behind it."""
+    return blocking._portal, blocking._inner  # noqa: SLF001 - programs must not see them as attributes
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:

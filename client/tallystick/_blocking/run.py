@@ -16,14 +16,13 @@ if TYPE_CHECKING:
     from tallystick._blocking.portal import Portal
     from tallystick._client import Client
     from tallystick.agents.agent import Agent
-    from tallystick.sync import SyncAgent, SyncClient
     from tallystick.workflows.worker import Worker
 
 ResultT = TypeVar("ResultT")
 
 
 def run_sync(
-    agent: SyncAgent,
+    agent: Any,
     portal: Portal,
     inner: Agent,
     function: Callable[..., ResultT],
@@ -39,30 +38,28 @@ def run_sync(
         Invalid: it is a coroutine function.
     """
     if isinstance(function, Workflow):
-        blocking = Blocking(partial(type(agent), portal), portal.submit)
+        blocking = Blocking(partial(agent.__class__, portal), portal.submit)
         run, ref = inner.client._run_workflow, inner._ref  # noqa: SLF001
         ran = run(ref, function, args, kwargs, resume=resume, ttl_s=ttl_s, blocking=blocking)
         return cast("ResultT", portal.run(ran))
     check_not_generator(function)
     if is_async(function):
         raise Invalid("the function of a run must be a plain one; for an `async def`, use tallystick.connect")
-    block = inner._begin_run(function, args, kwargs, resume=resume, ttl_s=ttl_s, submit=portal.submit)  # noqa: SLF001
-    execution = portal.run(block.__aenter__())
+    block = inner._runs.begin(function, args, kwargs, resume=resume, ttl_s=ttl_s, submit=portal.submit)  # noqa: SLF001
+    call = portal.run(block.__aenter__())
     try:
-        if execution.scope is not None:
-            with execution.scope.entered():
-                execution.result = function(agent, *args, **kwargs)
+        if call.scope is not None:
+            with call.scope.entered():
+                call.result = function(agent, *args, **kwargs)
     except BaseException as error:
         with suppress(Unavailable, Undecided):  # the function has closed the client
             portal.run(block.__aexit__(type(error), error, error.__traceback__))
         raise
     portal.run(block.__aexit__(None, None, None))
-    return cast("ResultT", execution.result)
+    return cast("ResultT", call.result)
 
 
-def sync_worker(
-    client: SyncClient, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any
-) -> Worker:
+def sync_worker(client: Any, portal: Portal, inner: Client, /, *workflows: Workflow[Any], **options: Any) -> Worker:
     """Return a worker that calls plain functions, each on a thread of its own and with a blocking agent."""
-    blocking_agent = type(client.agent("any"))  # That class is generated into a module that imports this one.
+    blocking_agent = client.agent("any").__class__  # That class is generated into a module that imports this one.
     return inner._worker(workflows, Blocking(partial(blocking_agent, portal), portal.submit), **options)  # noqa: SLF001

@@ -46,9 +46,10 @@ from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, Pendin
 from tallystick.agents.timeline import Timeline
 from tallystick.contexts.node_records import Verified
 from tallystick.erasure import Erasure
+from tallystick.history.agent_like import Point
 from tallystick.history.apply_merge import MergeResult
 from tallystick.history.diff import StateChange
-from tallystick.history.history import History, Point
+from tallystick.history.history import History
 from tallystick.history.merge import MergeResolver
 from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease
 from tallystick.outbox.entries import Entry, ReconcileReport, Written

@@ -11,7 +11,7 @@ from tallystick._model.json import check_text
 from tallystick._model.listings import PAUSES, QUESTIONS, AgentInfo, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
-from tallystick._rpc.paged_read import PagedRead
+from tallystick._shared.paged_read import PagedRead
 from tallystick.errors import Reason, Unavailable
 from tallystick.v1 import lease_pb2, state_pb2
 

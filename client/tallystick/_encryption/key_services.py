@@ -10,18 +10,15 @@ import importlib
 import os
 import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from tallystick._util.extras import install_advice
 from tallystick.errors import Invalid
-
-if TYPE_CHECKING:
-    from tallystick._rpc.token import TokenLike
 
 VAULT_PATH: Final = re.compile(r"(?!.*(?:^|/)\.\.?(?:/|$))[\w+=.@:-]+(?:/[\w+=.@:-]+)*", re.ASCII)
 """A path without empty parts, `.` and `..`."""
@@ -96,7 +93,7 @@ class VaultService:
         self,
         url: str | None = None,
         *,
-        token: TokenLike | None = None,
+        token: str | Path | Callable[[], str] | None = None,
         ca: str | Path | None = None,
         namespace: str | None = None,
         environment: Mapping[str, str] = os.environ,

@@ -193,7 +193,7 @@ def gather_around(task: _Task) -> _Future | None:
 def _is_thread_at_work(frame: types.FrameType | None) -> bool:
     """Return False for the innermost frame of a thread that waits for a call, or for the threads of a pool."""
     if module_of(frame) != "threading":
-        return frame is not None and module_of(frame) != "tallystick._blocking.caller_thread"
+        return frame is not None and module_of(frame) != "tallystick._util.caller_thread"
     caller = next((each for each in outward(frame) if module_of(each) != "threading"), None)
     return not module_of(caller).startswith("concurrent.futures.")
 

@@ -75,7 +75,7 @@ class Converter(Generic[SourceT, TargetT]):
 
     def __call__(self, source: SourceT, **given: object) -> TargetT:
         """Convert an object."""
-        return self._function(source, **given)
+        return self.compiled(source, **given)
 
     def copied(self) -> Iterator[tuple[str, str, Function | None]]:
         """Yield each field of the target that is made from the source, with its path there and its function."""
@@ -91,11 +91,11 @@ class Converter(Generic[SourceT, TargetT]):
                 yield name, name, rule
 
     @cached_property
-    def _function(self) -> Callable[..., TargetT]:
+    def compiled(self) -> Callable[..., TargetT]:
         names: dict[str, Any] = {"_target": self.target}  # no field begins with "_"
         code = {name: name for name in self.given}
         for name, path, function in self.copied():
-            names[f"_to_{name}"] = function._function if isinstance(function, Converter) else function  # noqa: SLF001 - saves a call
+            names[f"_to_{name}"] = function.compiled if isinstance(function, Converter) else function  # saves a call
             code[name] = self._expression(name, path, has_function=function is not None)
         parameters = ", ".join(["_source", *(["*", *self.given] if self.given else [])])
         if _has_only_slots(self.target, code):

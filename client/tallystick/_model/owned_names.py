@@ -6,6 +6,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import check_text
 from tallystick._model.listings import PAUSES, QUESTIONS
 from tallystick._model.log import MAIN
+from tallystick._model.question_names import questions_prefix
 from tallystick.v1 import common_pb2
 
 
@@ -42,4 +43,4 @@ def pause_request(agent: str, branch: str) -> str:
 def prefix_of_questions(agent: str | None) -> str:
     """Return the name prefix of the agents that hold the questions of an agent, or of all agents."""
     check_text(agent=agent)
-    return QUESTIONS if agent is None else owned(f"{QUESTIONS}{digest_of(agent)}/", agent)
+    return QUESTIONS if agent is None else owned(questions_prefix(agent), agent)

@@ -9,20 +9,18 @@ The retry policy is in `retry`, the choice of nodes in `endpoint`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import grpc
 
-from tallystick._encryption.store_keys import NO_KEYS
 from tallystick._model.convert import READS
+from tallystick._model.events import Event
 from tallystick._model.json import check_text
-from tallystick._model.log import Consistency, Mutation
-from tallystick._rpc.background import Background
-from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
+from tallystick._model.log import Consistency
+from tallystick._rpc.cancellation import Background, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint, Endpoints
 from tallystick._rpc.environment import Environment
-from tallystick._rpc.keyed_locks import KeyedLocks
 from tallystick._rpc.retry import Failure, Retry, failure_of
 from tallystick._rpc.session import Session
 from tallystick._rpc.token import Token
@@ -31,13 +29,6 @@ from tallystick.v1 import common_pb2
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable
-
-    from tallystick._client import Client
-    from tallystick._folder.holders import HolderLocks
-    from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
-    from tallystick.leases.renewals import Renewals
-    from tallystick.schemas.version_cache import SchemaVersionCache
-    from tallystick.secrets.guard import Guard
 
 _LONGEST_S: Final = 365 * 86400.0
 """Replaces longer timeouts, since gRPC takes an infinite deadline for one that has passed."""
@@ -71,50 +62,21 @@ class Calls:
     """The calls of one client to its endpoints.
 
     Attributes:
-        running_steps: held while a step runs, so that a second call of it waits.
-        holders: the locks of lease holders, for a store in a folder.
-        guard: redacts secrets; None unless the program asked for that.
-        store_keys: the keys of the client's own files.
-        contexts_session: the newest known revisions at which contexts were created, deleted or changed in the log.
+        before_write: gets each request of `write` before it is sent, and may change or refuse it.
     """
 
-    renewals: Renewals
-    """Set by the client, since `Renewals` needs this object."""
-    client: Client
-    """The client whose calls these are, for `Agent.client`."""
-
-    def __init__(
-        self,
-        endpoints: Endpoints,
-        *,
-        timeout_s: float,
-        runtime: Environment,
-        versions: SchemaVersionCache,
-        observing: ReadTracker | TaskReadTrackers,
-        token: Token | None = None,
-    ) -> None:
+    def __init__(self, endpoints: Endpoints, *, timeout_s: float, runtime: Environment, token: Token | None) -> None:
         self.endpoints = endpoints
         self.token = token
         self.session = Session()
-        self.contexts_session = Session()
-        self._observing = observing
-        self.versions = versions
         self.runtime = runtime
         self.background = Background()
-        self.running_steps = KeyedLocks()
-        self.holders: HolderLocks | None = None
-        self.guard: Guard | None = None
-        self.store_keys = NO_KEYS
+        self.before_write: Callable[[object], None] | None = None
         self.closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which the connections were opened."""
         self._timeout_s = _positive(timeout_s)
         self._keys = 0
-
-    @property
-    def observing(self) -> ReadTracker:
-        """What was read: by this client, or by the current task."""
-        return self._observing.current()
 
     @property
     def timeout_s(self) -> float:
@@ -128,18 +90,6 @@ class Calls:
         """
         self._keys = (self._keys + 1) % 2**32
         return f"{self._keys:08x}{self.runtime.new_key()[-24:]}"
-
-    def outgoing(self, agent: str, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
-        """Return mutations as they are sent: with the schema versions of this program, and without secrets."""
-        mutations = self.versions.stamped(agent, mutations)
-        return mutations if self.guard is None else self.guard.mutations(mutations)
-
-    def redacted(self, agent: str, text: bytes, *, is_model: bool = False) -> bytes:
-        """Return the JSON text of a state as `outgoing` would store it, to compare it with a stored one."""
-        if self.guard is None:
-            return text
-        has_types = is_model or self.versions.known.of_agent(agent) is not None
-        return self.guard.redaction.json(text, keep_types=has_types)
 
     async def write(
         self,
@@ -160,8 +110,8 @@ class Calls:
             Unavailable: no attempt was applied.
             Undecided: an attempt may have been applied.
         """
-        if self.guard is not None:
-            self.guard.request(request)
+        if self.before_write is not None:
+            self.before_write(request)
         return await self._unary(method, request, self.retry(timeout_s, key), to_leader=to_leader, writes=True)
 
     async def change(self, method: Method[RequestT, AnswerT], request: RequestT, retry: Retry) -> AnswerT:
@@ -251,10 +201,16 @@ class Calls:
             )
         self._loop = loop
         if before is not None:
-            self.background = Background()
-            self.running_steps = KeyedLocks()
-            for endpoint in self.endpoints.all():
-                endpoint.drop()
+            self._leave_loop()
+
+    def _leave_loop(self) -> None:
+        self.background = Background()
+        for endpoint in self.endpoints.all():
+            endpoint.drop()
+
+    def saw_event(self, event: Event) -> None:
+        """Record an event that a watch yields."""
+        self.session.saw(event.revision)
 
     def check_open(self) -> None:
         """Raise an error if the client is closed.

@@ -304,7 +304,7 @@ class Endpoints:
             raise Invalid(f"too many endpoints; the maximum is {MAX_ENDPOINTS}", metadata={"field": "endpoints"})
         self._order = list(self._known.values())
         rng.shuffle(self._order)
-        self._turn = 0
+        self._position = 0
         self._intercept: Callable[[grpc.aio.Channel], grpc.aio.Channel] | None = None
 
     def all(self) -> list[Endpoint]:
@@ -329,20 +329,20 @@ class Endpoints:
 
     def for_any(self, now_s: float) -> Endpoint:
         """Return the endpoint for a request that any node can answer."""
-        current = self._order[self._turn]
+        current = self._order[self._position]
         if current.backoff_until_s <= now_s:
             return current
         for step in range(len(self._order)):
-            endpoint = self._order[(self._turn + step) % len(self._order)]
+            endpoint = self._order[(self._position + step) % len(self._order)]
             if endpoint.backoff_until_s <= now_s:
-                self._turn = (self._turn + step) % len(self._order)
+                self._position = (self._position + step) % len(self._order)
                 return endpoint
         return min(self._order, key=lambda endpoint: endpoint.backoff_until_s)
 
     def move_to(self, endpoint: Endpoint) -> None:
         """Send requests that any node can answer to an endpoint that has just answered."""
         endpoint.succeeded()
-        self._turn = self._order.index(endpoint)
+        self._position = self._order.index(endpoint)
 
     def get(self, address: str) -> Endpoint | None:
         """Return the endpoint of an address, adding it if it is new. None: there are too many."""

@@ -17,12 +17,7 @@ import grpc
 
 from tallystick._model import convert
 from tallystick._model.events import (
-    BranchDeletedEvent,
-    CheckpointEvent,
-    ContextEvent,
-    DeletedEvent,
     Event,
-    MutationEvent,
 )
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.call_limits import ASK_OTHERS_S, CUT_OFF_S
@@ -36,7 +31,6 @@ from tallystick.v1 import state_pb2
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable
 
-    from tallystick.causality.read_tracker import ReadTracker
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT", bound=Answer)
@@ -78,10 +72,7 @@ async def watch_with_progress(
                     endpoint.succeeded()
                     for event in map(convert.event, response.events):
                         if cursor.moves_to(event.revision):  # else an earlier stream has yielded it
-                            calls.session.saw(event.revision)
-                            if isinstance(event, ContextEvent):
-                                calls.contexts_session.saw(event.revision)
-                            _observe(calls.observing, event)
+                            calls.saw_event(event)
                             yield event
                     if response.HasField("cursor"):
                         cursor.moves_to(convert.revision(response.cursor))
@@ -185,18 +176,3 @@ class Cursor:
 
 def _is_cut_off(answer: Answer) -> bool:
     return answer.header.age_ms >= CUT_OFF_S * 1000
-
-
-def _observe(observing: ReadTracker, event: Event) -> None:
-    """Record the logs of an event as read."""
-    match event:
-        case MutationEvent():
-            observing.record_read(event.agent, event.branch, event.mutation.seq, event.mutation.hash)
-        case CheckpointEvent():
-            observing.record_read(event.agent, event.branch, event.checkpoint.seq, event.checkpoint.hash)
-        case DeletedEvent():
-            observing.remove_log(event.agent)
-        case BranchDeletedEvent():
-            observing.remove_log(event.agent, event.branch)
-        case _:
-            pass

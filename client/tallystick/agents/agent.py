@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from datetime import datetime
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
@@ -33,31 +33,31 @@ from tallystick._model.log import (
 )
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.call_limits import REFERENCES_KEPT
-from tallystick._rpc.calls import Calls
-from tallystick._rpc.paged_read import PagedRead
+from tallystick._shared.calls import ClientCalls
+from tallystick._shared.paged_read import PagedRead
 from tallystick._util.must_await import must_await
 from tallystick.agents import checkpoints, reads, removal, writes
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream
 from tallystick.agents.reads import Parts, PartsRead, count
 from tallystick.agents.timeline import Timeline, read_timeline
-from tallystick.branches import Branches
 from tallystick.erasure import Erasure
 from tallystick.errors import AlreadyExists, Conflict, Invalid, NotFound, Reason, StaleOwner, TallystickError
+from tallystick.history.agent_like import Point
 from tallystick.history.apply_merge import ATTEMPTS
+from tallystick.history.branches import Branches
 from tallystick.history.diff import StateChange
 from tallystick.history.diff_operations import mutations
-from tallystick.history.history import History, Point
+from tallystick.history.history import History
 from tallystick.history.save_state import StateSaver
-from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, describe_lease, release_lease
+from tallystick.leases.lease import DEFAULT_TTL_S, DEFAULT_WAIT_S, Lease, release_lease
 from tallystick.leases.write_epoch import NO_LEASE, BorrowedEpoch, WriteEpoch
 from tallystick.outbox.log_client import LogClient
 from tallystick.outbox.outbox import DEFAULT_PATIENCE_S, Outbox
 from tallystick.retention import CompactedLog
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed, StepArguments, StepPolicy, run_step
 from tallystick.runs.large_results import looks_like_reference
-from tallystick.runs.lease import RunLease, holder_name
-from tallystick.runs.lifecycle import Execution, Runs, Submit
-from tallystick.runs.pause import Pause, PauseGrants, PauseLeases
+from tallystick.runs.lifecycle import Runs
+from tallystick.runs.pause import Pause, PauseLeases
 from tallystick.runs.questions import Questions
 from tallystick.runs.scope import CURRENT, record_use
 from tallystick.runs.step_function import check_not_generator, is_async
@@ -71,8 +71,7 @@ from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
 from tallystick.workflows.decorator import Workflow, stored_call
-from tallystick.workflows.execution import Execution as WorkflowExecution
-from tallystick.workflows.execution import current_execution
+from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
 from tallystick.workflows.values import ScheduleInfo
@@ -94,7 +93,7 @@ class Agent:
     """
 
     def __init__(
-        self, calls: Calls, *, namespace: str, name: str, actor: str, consistency: Consistency, branch: str = MAIN
+        self, calls: ClientCalls, *, namespace: str, name: str, actor: str, consistency: Consistency, branch: str = MAIN
     ) -> None:
         self._calls = calls
         make = _shared_reference if type(name) is str else _reference  # equal names may have different owners
@@ -151,7 +150,7 @@ class Agent:
     @property
     def history(self) -> History:
         """The agent's history: differences, reverts, undo and redo."""
-        return History(self, self._branches, partial(self._calls.redacted, self.name))
+        return History(self, self._branches, self._calls.key, partial(self._calls.redacted, self.name))
 
     # Reading the state and the log
 
@@ -973,11 +972,11 @@ class Agent:
                 "the function of a run must be an `async def`; for a plain one, use tallystick.sync",
                 metadata={"field": "function"},
             )
-        async with self._begin_run(function, args, kwargs, resume=resume, ttl_s=ttl_s) as execution:
-            if execution.scope is not None:
-                with execution.scope.entered():
-                    execution.result = await function(self, *args, **kwargs)
-        return cast("ResultT", execution.result)
+        async with self._runs.begin(function, args, kwargs, resume=resume, ttl_s=ttl_s) as call:
+            if call.scope is not None:
+                with call.scope.entered():
+                    call.result = await function(self, *args, **kwargs)
+        return cast("ResultT", call.result)
 
     async def step(
         self,
@@ -1334,7 +1333,7 @@ class Agent:
         """
         check_text(holder=holder or "")
         return Lease(
-            self._calls,
+            self._calls.leases,
             self._ref,
             self._fence,
             actor=self._actor,
@@ -1347,7 +1346,7 @@ class Agent:
         self, *, consistency: Consistency | None = None, timeout_s: float | None = None
     ) -> LeaseInfo:
         """Return the agent's lease, with its holder; `epoch` is 0 if there never was one."""
-        return await describe_lease(self._paged(consistency, timeout_s), self._ref)
+        return await reads.describe_lease(self._paged(consistency, timeout_s), self._ref)
 
     async def release_lease(self, epoch: int, *, timeout_s: float | None = None) -> LeaseInfo:
         """End a lease by its epoch, whoever holds it. Meant for operators, when the holder is known to be dead.
@@ -1567,14 +1566,13 @@ class Agent:
 
     @cached_property
     def _runs(self) -> Runs:
-        pauses = PauseGrants(PauseLeases(self._calls, self._ref, self._actor), self._fence)
-        return Runs(self, self._questions, pauses, self._calls.runtime)
+        return Runs(self, self._step_requests, self._questions)
 
     @cached_property
     def _workflows(self) -> WorkflowStore:
         return WorkflowStore(self._calls, self.namespace, self._actor)
 
-    def _execution(self, method: str) -> WorkflowExecution:
+    def _execution(self, method: str) -> Execution:
         execution = current_execution()
         if (
             execution is None
@@ -1620,23 +1618,6 @@ class Agent:
         if not self.name.startswith(QUESTIONS):
             with suppress(TallystickError):  # the deletion has succeeded
                 await self._questions.withdraw(self.name, branch=branch)
-
-    def _begin_run(
-        self,
-        function: Callable[..., object],
-        args: tuple[object, ...],
-        kwargs: Mapping[str, object],
-        *,
-        resume: bool,
-        ttl_s: float,
-        submit: Submit | None = None,
-    ) -> AbstractAsyncContextManager[Execution]:
-        def make(fence: WriteEpoch, wait_s: float) -> Lease:
-            holder = holder_name(self._actor, self._calls.runtime.new_key())
-            return Lease(self._calls, self._ref, fence, actor=self._actor, holder=holder, ttl_s=ttl_s, wait_s=wait_s)
-
-        lease = RunLease(self.name, self._fence, make)
-        return self._runs.begin(function, args, kwargs, lease, resume=resume, submit=submit)
 
     def _log_client(self) -> LogClient:
         return LogClient(self, self._calls, self._ref, self._actor, lambda: self._fence.epoch, Agent._log_client)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Generator, Sequence
+from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
@@ -20,10 +21,11 @@ import grpc
 
 from tallystick._model import convert
 from tallystick._model.log import MAIN, Appended, Mutation, Operation
-from tallystick._rpc.calls import AttemptError, Calls
+from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import ATTEMPT_S, Failure, Retry, failure_of
+from tallystick._shared.calls import ClientCalls
 from tallystick._util.shield import shield
 from tallystick.errors import (
     Corrupt,
@@ -52,19 +54,24 @@ MAX_WINDOW_BYTES: Final = 16 * 1024 * 1024
 """Size of the unanswered appends of one stream."""
 
 
+@dataclass(slots=True)
+class _Answer:
+    future: asyncio.Future[Appended]
+    is_asked: bool = False
+
+
 class PendingAppend:
     """An append that was added to a stream. `result` waits for its answer."""
 
-    def __init__(self, future: asyncio.Future[Appended]) -> None:
-        self._future = future
-        self._asked = False
+    def __init__(self, answer: _Answer) -> None:
+        self._answer = answer
 
     def __await__(self) -> Generator[object, None, Appended]:
         return self.result().__await__()
 
     def done(self) -> bool:
         """Return whether the append has succeeded or failed."""
-        return self._future.done()
+        return self._answer.future.done()
 
     async def result(self) -> Appended:
         """Wait for the answer and return it.
@@ -74,20 +81,20 @@ class PendingAppend:
             Unavailable: the stream failed, and this append was not applied.
             Undecided: the stream failed, and this append may have been applied.
         """
-        self._asked = True
-        return await shield(self._future)  # cancelling the caller must not cancel the append
+        self._answer.is_asked = True
+        return await shield(self._answer.future)  # cancelling the caller must not cancel the append
 
 
 class _Item:
     """A request without an answer, and the future for its answer."""
 
-    __slots__ = ("future", "pending", "request", "size_bytes", "was_resent", "was_sent")
+    __slots__ = ("answer", "future", "request", "size_bytes", "was_resent", "was_sent")
 
     def __init__(self, request: state_pb2.AppendRequest) -> None:
         self.request = request
         self.size_bytes = request.ByteSize()
         self.future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
-        self.pending = PendingAppend(self.future)
+        self.answer = _Answer(self.future)
         self.was_sent = self.was_resent = False
 
 
@@ -99,7 +106,7 @@ class AppendStream:
 
     def __init__(
         self,
-        calls: Calls,
+        calls: ClientCalls,
         ref: common_pb2.AgentRef,
         fence: WriteEpoch,
         *,
@@ -114,7 +121,7 @@ class AppendStream:
         self._items: deque[_Item] = deque()
         self._size_bytes = 0
         self._sent = 0
-        self._refused: PendingAppend | None = None  # the first failure since the last flush
+        self._refused: _Answer | None = None  # the first failure since the last flush
         self._error: TallystickError | None = None
         self._runner: asyncio.Task[None] | None = None
         self._retry: Retry | None = None
@@ -205,7 +212,7 @@ class AppendStream:
         self._items.append(item)
         self._size_bytes += item.size_bytes
         self._more.set()
-        return item.pending
+        return PendingAppend(item.answer)
 
     async def flush(self) -> None:
         """Wait until everything added so far is answered.
@@ -217,8 +224,8 @@ class AppendStream:
             last = self._items[-1].future
             await asyncio.wait((last,))
         refused, self._refused = self._refused, None
-        if refused is not None and not refused._asked:  # noqa: SLF001 - the same file
-            await refused.result()
+        if refused is not None and not refused.is_asked:
+            await shield(refused.future)
 
     async def close(self) -> None:
         """Close the stream at once. Unanswered appends fail: sent ones as `Undecided`, others as `Unavailable`."""
@@ -346,7 +353,7 @@ class AppendStream:
         item.future.set_exception(error)
         item.future.exception()  # marks it as retrieved, or asyncio logs it; `flush` raises it
         if self._refused is None:
-            self._refused = item.pending
+            self._refused = item.answer
 
     def _fail(self, error: TallystickError) -> None:
         """Fail the stream and everything unanswered."""

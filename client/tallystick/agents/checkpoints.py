@@ -16,8 +16,8 @@ from tallystick._model.log import (
     Revision,
 )
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
-from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.selection import CheckpointFilter
+from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import track_point
 from tallystick.agents.writes import Writer
 from tallystick.errors import Invalid

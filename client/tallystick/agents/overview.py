@@ -8,7 +8,7 @@ from tallystick._model.json import check_text
 from tallystick._model.log import revision
 from tallystick._model.overview import Activity, AgentSummary, Overview, StopReason
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
-from tallystick._rpc.paged_read import PagedRead
+from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import page_size
 from tallystick.errors import Invalid
 from tallystick.v1 import reads_pb2

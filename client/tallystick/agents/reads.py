@@ -16,7 +16,7 @@ import orjson
 from tallystick._cluster.listings import is_listed
 from tallystick._model import convert
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
-from tallystick._model.listings import NamedState
+from tallystick._model.listings import LeaseInfo, NamedState
 from tallystick._model.log import (
     MAIN,
     Consistency,
@@ -24,10 +24,10 @@ from tallystick._model.log import (
     Snapshot,
     StateDigest,
 )
-from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.selection import Selection
+from tallystick._shared.paged_read import PagedRead
 from tallystick.errors import Invalid, NotFound, Reason
-from tallystick.v1 import common_pb2, reads_pb2, state_pb2
+from tallystick.v1 import common_pb2, lease_pb2, reads_pb2, state_pb2
 
 PAGE: Final = 500
 """The number of items that one request of a listing asks for."""
@@ -312,3 +312,9 @@ async def _states_of_older_node(
         if not selected.parts or any(selected.parts):
             page.states.append(selected)
     return page
+
+
+async def describe_lease(read: PagedRead, ref: common_pb2.AgentRef) -> LeaseInfo:
+    """Return the lease of a log, with its holder."""
+    answer = await read.send(lambda node: node.leases.DescribeLease, lease_pb2.DescribeLeaseRequest(agent=ref))
+    return convert.lease_info(answer.lease)

@@ -13,8 +13,8 @@ from tallystick._model.log import (
     Revision,
 )
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
-from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.repeating import if_undecided
+from tallystick._shared.paged_read import PagedRead
 from tallystick.agents.reads import request_at
 from tallystick.agents.writes import Writer
 from tallystick.erasure import ErasureWait

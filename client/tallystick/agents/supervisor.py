@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final, Self, TypeAlias, cast
 
 from tallystick._os.system import on_signals
 from tallystick._rpc.environment import Environment
+from tallystick._shared.calls import calls_of
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, StaleOwner, TallystickError
 from tallystick.leases.lease import DEFAULT_TTL_S, Lease
@@ -50,7 +51,7 @@ LONGEST_PAUSE_S: Final = 30.0
 STABLE_S: Final = 60.0
 """After a run of this length, the pauses start at the shortest again."""
 
-_TURN_S: Final = 3600.0
+_LEASE_WAIT_S: Final = 3600.0
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +155,7 @@ class Supervisor:
         If the caller is cancelled, that continues in the background.
         """
         self._stopping.set()
-        await self._client._calls.background.complete(self.wait())  # noqa: SLF001 - so that closing the client waits
+        await calls_of(self._client).background.complete(self.wait())  # so that closing the client waits
 
     async def wait(self) -> None:
         """Wait until every agent is done, stopped or failed."""
@@ -173,7 +174,7 @@ class Supervisor:
             self._see(name, AgentState.WAITING, failures=failures)
             began_s = self._runtime.clock()
             try:
-                if await self._turn(name):
+                if await self._run_once(name):
                     self._see(name, AgentState.DONE)
                     return
                 failures = 0
@@ -186,12 +187,12 @@ class Supervisor:
                 await self._pause(failures)
         self._see(name, AgentState.STOPPED)
 
-    async def _turn(self, name: str) -> bool:
+    async def _run_once(self, name: str) -> bool:
         """Wait for the lease and run the program under it. Return whether it is done, here or elsewhere meanwhile."""
         agent = self._client.agent(name)
         self._advanced.discard(name)
         agent.steps.retries |= self._retries.pop(name, set())
-        lease = agent.lease(ttl_s=self._ttl_s, wait_s=_TURN_S)
+        lease = agent.lease(ttl_s=self._ttl_s, wait_s=_LEASE_WAIT_S)
         lease.seen_epoch = self._epochs.get(name, 0)
         try:
             if not await self._acquire_or_stop(lease):

@@ -16,8 +16,9 @@ from tallystick._model.log import (
     Appended,
     Mutation,
 )
-from tallystick._rpc.calls import AnswerT, Calls, Method
+from tallystick._rpc.calls import AnswerT, Method
 from tallystick._rpc.repeating import if_undecided
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Refused
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.runs.scope import record_use
@@ -48,7 +49,7 @@ class Writer:
     __slots__ = ("actor", "branch", "calls", "fence", "name", "ref")
 
     def __init__(
-        self, calls: Calls, ref: common_pb2.AgentRef, name: str, branch: str, fence: WriteEpoch, actor: str
+        self, calls: ClientCalls, ref: common_pb2.AgentRef, name: str, branch: str, fence: WriteEpoch, actor: str
     ) -> None:
         self.calls, self.ref, self.name, self.branch, self.fence, self.actor = calls, ref, name, branch, fence, actor
 

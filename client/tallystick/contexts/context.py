@@ -14,8 +14,8 @@ from typing import Final, Self
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.cancellation import cancel_and_wait
+from tallystick._shared.calls import ClientCalls
 from tallystick.agents.agent import Agent
 from tallystick.contexts.changes import Change
 from tallystick.contexts.changes_since import changes_between, changes_since
@@ -76,7 +76,7 @@ class Context:
 
     def __init__(
         self,
-        calls: Calls,
+        calls: ClientCalls,
         contexts: Contexts,
         writers: WriterIdClient,
         origin: DocumentSource,
@@ -491,7 +491,7 @@ class Context:
         self._state.replica.watch()
 
 
-def _open_claims(calls: Calls, namespace: str, actor: str, guid: bytes, root: str, holder: str) -> Claims:
+def _open_claims(calls: ClientCalls, namespace: str, actor: str, guid: bytes, root: str, holder: str) -> Claims:
     """Return the claims of a board."""
     log = Agent(
         calls,

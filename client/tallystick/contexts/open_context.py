@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSONLike, decode, encode
-from tallystick._rpc.calls import Calls
+from tallystick._shared.calls import ClientCalls
 from tallystick.contexts.context import Context
 from tallystick.contexts.registry import Contexts
 from tallystick.contexts.seed import seed_of
@@ -24,7 +24,7 @@ from tallystick.v1 import context_pb2
 class ContextFactory:
     """Objects and settings that all contexts of a client share."""
 
-    calls: Calls
+    calls: ClientCalls
     contexts: Contexts
     writers: WriterIdClient
     namespace: str

@@ -15,8 +15,8 @@ from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text, encode
 from tallystick._model.listings import ContextInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
+from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts import node_records
 from tallystick.contexts.leader_contact import LeaderContacts
@@ -31,7 +31,7 @@ MAX_DELETED: Final = 1000
 class Contexts:
     """The contexts of a namespace, as used by `Client`."""
 
-    def __init__(self, calls: Calls, *, namespace: str, actor: str, consistency: Consistency) -> None:
+    def __init__(self, calls: ClientCalls, *, namespace: str, actor: str, consistency: Consistency) -> None:
         self._calls = calls
         self._namespace = namespace
         self._actor = actor

@@ -212,7 +212,7 @@ class SqliteStore:
 
     async def _commit_waiting(self) -> None:
         """Commit the waiting statements, and start the next commit for those added meanwhile."""
-        await asyncio.sleep(0)  # include what the current turn of the event loop adds
+        await asyncio.sleep(0)  # include what the current iteration of the event loop adds
         statements, self._waiting = self._waiting, []
         size_bytes = self.backlog_bytes
         try:

@@ -15,11 +15,12 @@ import grpc
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, check_text, decode, to_unix_ms
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AttemptError, Calls
+from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.cancellation import cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.retry import Failure, failure_of
+from tallystick._shared.calls import ClientCalls
 from tallystick.agents.reads import PAGE
 from tallystick.contexts.limits import DOCUMENT_BYTES
 from tallystick.contexts.node_records import (
@@ -76,7 +77,13 @@ class StoredContext:
     """
 
     def __init__(
-        self, calls: Calls, contexts: Contexts, writers: WriterIdClient, ref: context_pb2.ContextRef, *, actor: str
+        self,
+        calls: ClientCalls,
+        contexts: Contexts,
+        writers: WriterIdClient,
+        ref: context_pb2.ContextRef,
+        *,
+        actor: str,
     ) -> None:
         self._calls, self._contexts, self._writers = calls, contexts, writers
         self._ref, self._actor = ref, actor
@@ -402,7 +409,7 @@ class StoredContext:
 class SnapshotReader:
     """Reader of one context's content. Numbers in `At` are those of the node that answers."""
 
-    def __init__(self, calls: Calls, ref: context_pb2.ContextRef) -> None:
+    def __init__(self, calls: ClientCalls, ref: context_pb2.ContextRef) -> None:
         self._calls, self._ref = calls, ref
 
     async def show(self, at: At | None, after: Cursor | None, timeout_s: float | None) -> JSON:

@@ -24,10 +24,11 @@ from typing import Final
 from tallystick._model.cursor import Cursor
 from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AttemptError, Calls
+from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.cancellation import cancel_all
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Failure, wait_s
+from tallystick._shared.calls import ClientCalls
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.leader_contact import Contact
 from tallystick.contexts.lib0 import read_state_vector
@@ -78,7 +79,7 @@ class SyncLink:
 
     def __init__(
         self,
-        calls: Calls,
+        calls: ClientCalls,
         contexts: Contexts,
         writers: WriterIdClient,
         origin: DocumentSource,

@@ -8,21 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from tallystick import ops
 from tallystick._model.json import pointer
 from tallystick._model.log import Appended, Mutation, Snapshot
 from tallystick.errors import Conflict, Reason
+from tallystick.history.agent_like import AgentLike
 from tallystick.history.combine import Combined, Combiner, Source, state_at
 from tallystick.history.diff import StateChange, diff
 from tallystick.history.diff_operations import mutations, noop_operation, operations
 from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import MergeConflict, MergeResolver, Resolving, Side
 from tallystick.history.merge_base import without_unknown
-
-if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
 
 ATTEMPTS: Final = 8
 """Maximum number of attempts when other writers append meanwhile."""
@@ -55,7 +53,7 @@ class MergeWriter:
     """Applies one change to the log of an agent."""
 
     def __init__(
-        self, agent: Agent, find_source: FindSource, resolve: MergeResolver | None, timeout_s: float | None
+        self, agent: AgentLike, find_source: FindSource, resolve: MergeResolver | None, timeout_s: float | None
     ) -> None:
         self._agent = agent
         self._find_source = find_source

@@ -9,11 +9,12 @@ import functools
 from collections.abc import Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallystick._model.json import JSON
 from tallystick._model.log import MergedBranch, SeqRange, Snapshot
 from tallystick.errors import Compacted
+from tallystick.history.agent_like import AgentLike
 from tallystick.history.counters import (
     Increments,
     Number,
@@ -25,9 +26,6 @@ from tallystick.history.counters import (
     with_numbers,
 )
 from tallystick.history.merge import MergeConflict, Resolving, merge
-
-if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
 
 COUNTED_MUTATIONS: Final = 64_000
 """Maximum number of mutations of one side that are searched for increments. Beyond it, numbers merge as any value."""
@@ -62,7 +60,7 @@ class Source:
 
     base: JSON
     theirs: JSON
-    log: Agent
+    log: AgentLike
     last: int
     starts: tuple[int, ...]
     base_seq: int | None
@@ -93,7 +91,7 @@ class Combiner:
     """
 
     def __init__(
-        self, agent: Agent, source: Source, resolving: Resolving, timeout_s: float | None, *, asks: bool
+        self, agent: AgentLike, source: Source, resolving: Resolving, timeout_s: float | None, *, asks: bool
     ) -> None:
         self._agent = agent
         self._source = source
@@ -181,7 +179,7 @@ class Combiner:
 
 
 async def read_increments(
-    agent: Agent, after: int, last: int, timeout_s: float | None, *, into: Increments | None = None
+    agent: AgentLike, after: int, last: int, timeout_s: float | None, *, into: Increments | None = None
 ) -> Increments | None:
     """Return the increments of the mutations after one seq, up to another, added to those of `into`.
 
@@ -204,7 +202,7 @@ async def read_increments(
     return made if seq == last else None
 
 
-async def state_at(agent: Agent, seq: int | None, timeout_s: float | None) -> Snapshot:
+async def state_at(agent: AgentLike, seq: int | None, timeout_s: float | None) -> Snapshot:
     """Return a state in the program's schema version, since states of different versions cannot be compared."""
     return agent.upcast(await agent.read(seq=seq, timeout_s=timeout_s))
 

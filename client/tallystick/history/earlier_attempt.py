@@ -15,15 +15,13 @@ import hashlib
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import Appended, Consistency, DecidedMutation, Mutation
 from tallystick.errors import Compacted, Invalid, NotFound, Reason, TallystickError
-
-if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
+from tallystick.history.agent_like import AgentLike
 
 SEARCHED: Final = 1024
 """Number of the newest mutations in which an earlier attempt is looked for."""
@@ -54,7 +52,7 @@ class KeyedWrite:
         return [replace(each, id=self.id) for each in mutations]
 
     async def find(
-        self, agent: Agent, timeout_s: float | None, refusal: TallystickError | None = None
+        self, agent: AgentLike, timeout_s: float | None, refusal: TallystickError | None = None
     ) -> Appended | None:
         """Return the append of an earlier attempt, or None.
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
-from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Final
 
 import orjson
 
 from tallystick._model.json import JSON, dumps
 from tallystick._model.log import Checkpoint, DecidedMutation
+from tallystick._model.status import EndpointStatus
 from tallystick.errors import Compacted, Corrupt, TallystickError
+from tallystick.history.agent_like import AgentLike as Agent  # the name that the reference shows
 from tallystick.history.export_format import (
     BASED_VERSION,
     FORMAT,
@@ -26,10 +28,6 @@ from tallystick.history.export_format import (
     Sign,
 )
 from tallystick.history.hash_chain import Chain, oldest_kept_state
-
-if TYPE_CHECKING:
-    from tallystick._client import Client
-    from tallystick.agents.agent import Agent
 
 _STATUS_S: Final = 1.0
 
@@ -68,10 +66,10 @@ async def export(
     yield _line({"end": _end(chain, mutations, checkpoints, running.digest(), sign)})
 
 
-async def is_cluster_encrypted(client: Client) -> bool:
+async def is_cluster_encrypted(statuses: Callable[..., Awaitable[Sequence[EndpointStatus]]]) -> bool:
     """Return whether a node says within a second that it encrypts its data, so that a plain export needs a warning."""
     try:
-        answers = await client.statuses(timeout_s=_STATUS_S)
+        answers = await statuses(timeout_s=_STATUS_S)
     except TallystickError:
         return False
     return any(each.status is not None and each.status.encryption != "off" for each in answers)

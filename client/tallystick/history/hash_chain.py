@@ -10,13 +10,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tallystick._model.log import DecidedMutation, StateDigest
 from tallystick.errors import Corrupt
-
-if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
+from tallystick.history.agent_like import AgentLike as Agent  # the name that the reference shows
 
 _HEAD: Final = struct.Struct(">QQI")
 

@@ -10,11 +10,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from tallystick._model.json import JSONLike, check_text, decode, encode
 from tallystick._model.log import DecidedMutation, SeqRange, Snapshot
 from tallystick.errors import Compacted, Invalid, Refused
+from tallystick.history.agent_like import AgentLike, Point
 from tallystick.history.apply_merge import MergeResult, MergeWriter
 from tallystick.history.combine import Source, state_at
 from tallystick.history.diff import StateChange, diff, digest
@@ -24,11 +25,8 @@ from tallystick.history.merge_base import BranchSource
 from tallystick.history.undo_stack import UndoStack, from_a_boundary, stacks, stacks_of_actor
 
 if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
-    from tallystick.branches import Branches
+    from tallystick.history.branches import Branches
 
-Point: TypeAlias = "int | str | datetime | None"
-"""A point of a log: a seq, the name of a checkpoint, a time, or None for the head."""
 
 MadeT = TypeVar("MadeT", bound="MergeResult | None")
 
@@ -48,9 +46,15 @@ class History:
     first attempt was applied, the repetition changes nothing and returns its result, with `appended.replayed` set.
     """
 
-    def __init__(self, agent: Agent, branches: Branches, redact: Callable[[bytes], bytes] = bytes) -> None:
+    def __init__(
+        self,
+        agent: AgentLike,
+        branches: Branches,
+        key: Callable[[str | None], str],
+        redact: Callable[[bytes], bytes] = bytes,
+    ) -> None:
         self._redact = redact
-        self._agent = agent
+        self._agent, self._key = agent, key
         self._branches = branches
 
     async def diff(self, before: Point, after: Point = None, *, timeout_s: float | None = None) -> list[StateChange]:
@@ -260,7 +264,7 @@ class History:
         timeout_s: float | None,
     ) -> MadeT | MergeResult:
         """Make a change, unless a call with this key and these arguments has made it."""
-        write = KeyedWrite.of(self._agent._calls.key(key), *request)  # noqa: SLF001 - the client's source of keys
+        write = KeyedWrite.of(self._key(key), *request)
         if not key:
             return await change(write)
         earlier = await write.find(self._agent, timeout_s)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from tallystick._model.json import JSON, PAYLOAD
 from tallystick._model.log import MergedBranch, Snapshot
+from tallystick.history.agent_like import AgentLike
 from tallystick.history.branch_point import BranchPoint, TakenBackMerge
 from tallystick.history.combine import MergeAgain, Source, is_item, make_again, read_increments, state_at
 from tallystick.history.counters import Number, Tokens, changed_numbers, with_numbers
@@ -21,8 +22,7 @@ from tallystick.history.diff import canonical, same
 from tallystick.history.merge import NOTHING, MergeConflict, MissingType, Side, merge
 
 if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
-    from tallystick.branches import Branches
+    from tallystick.history.branches import Branches
 
 MAX_DEPTH: Final = 8
 """Number of times in a row that branches may be merged into each other at the same time. Before that, values that their
@@ -41,7 +41,7 @@ class BranchSource:
     """
 
     def __init__(
-        self, agent: Agent, branches: Branches, branch: str, theirs: Snapshot, timeout_s: float | None
+        self, agent: AgentLike, branches: Branches, branch: str, theirs: Snapshot, timeout_s: float | None
     ) -> None:
         self._agent = agent
         self._branches = branches

@@ -13,20 +13,17 @@ import contextlib
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tallystick import ops
 from tallystick._model.json import JSON, check_text, decode, encode, split_pointer
 from tallystick._model.log import Appended, Consistency, Operation
 from tallystick.errors import Conflict, NotFound, Reason, Refused
+from tallystick.history.agent_like import AgentLike
 from tallystick.history.apply_merge import ATTEMPTS
 from tallystick.history.diff import diff, digest
 from tallystick.history.diff_operations import cost_bytes, mutations, operations
 from tallystick.history.earlier_attempt import KeyedWrite
 from tallystick.history.merge import merge
-
-if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +44,7 @@ class StateSaver:
     """
 
     def __init__(
-        self, agent: Agent, keep: Callable[[JSON, JSON], JSON], redact: Callable[[bytes], bytes] | None = None
+        self, agent: AgentLike, keep: Callable[[JSON, JSON], JSON], redact: Callable[[bytes], bytes] | None = None
     ) -> None:
         self._agent = agent
         self._keep = keep

@@ -8,11 +8,12 @@ from typing import Any, NamedTuple
 
 from tallystick._client import Client
 from tallystick._model.json import JSON, check_text
+from tallystick._shared.calls import calls_of
 from tallystick.history.earlier_attempt import pinned_key
 from tallystick.http import limits
 from tallystick.http.time_slices import TimeSlicer
 from tallystick.http.watches import Watches
-from tallystick.runs.questions import Question
+from tallystick.runs.questions import Question, Questions
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import WorkflowStore
@@ -39,8 +40,9 @@ class Store:
     def __init__(self, client: Client, followed_runs: TimeSlicer | None = None) -> None:
         self.client = client
         self.followed_runs = followed_runs or TimeSlicer(limits.FOLLOWED_RUNS, limits.TIME_SLICE_S)
-        calls, actor, self._questions = client._calls, client._workflows.actor, client._questions  # noqa: SLF001
-        self._workflows = WorkflowStore(calls, client.namespace, actor, has_secrets=False)
+        calls = calls_of(client)
+        self._questions = Questions(calls, client.namespace, client.agent)
+        self._workflows = WorkflowStore(calls, client.namespace, calls.actor, has_secrets=False)
         self.watches = Watches(calls, client.namespace)
 
     def run_to_read(self, agent: str, run_id: str) -> RunHandle[Any]:

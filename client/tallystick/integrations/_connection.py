@@ -18,10 +18,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
-from tallystick._blocking.caller_thread import running_loop
-from tallystick._blocking.portal import Portal
+from tallystick._blocking.portal import Portal, unwrapped
 from tallystick._client import Client
 from tallystick._connect import connect
+from tallystick._util.caller_thread import running_loop
 from tallystick.errors import Invalid
 from tallystick.sync import SyncClient
 
@@ -90,8 +90,8 @@ class Connection:
         self._on_loop: Client | None = None
         self._on_thread: Client | None = None
         if isinstance(store, SyncClient):
-            client = self._on_thread = store._inner  # noqa: SLF001 - the blocking client has no way to run a coroutine
-            self._portal = store._portal  # noqa: SLF001
+            self._portal, client = unwrapped(store)
+            self._on_thread = client
         elif isinstance(store, Client):
             client = self._on_loop = store
             self._loop = running_loop()
@@ -172,7 +172,7 @@ class Connection:
         with self._lock:
             if self._portal is None:
                 self._portal = Portal()
-                self._close_when_collected(self._on_thread, self._portal._loop, self._portal)  # noqa: SLF001
+                self._close_when_collected(self._on_thread, self._portal.loop, self._portal)
             return self._portal
 
     def _close_when_collected(

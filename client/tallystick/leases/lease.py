@@ -17,7 +17,7 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
 
 from tallystick._model import convert
 from tallystick._model.events import LeaseEvent
@@ -25,13 +25,16 @@ from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency, Revision
 from tallystick._rpc.calls import Calls
 from tallystick._rpc.environment import SystemEnvironment
-from tallystick._rpc.paged_read import PagedRead
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import watch
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, Refused, StaleOwner, TallystickError
+from tallystick.leases.renewals import Renewals
 from tallystick.leases.watchdog import BlockedRenewal, expected_to_block
 from tallystick.leases.write_epoch import FencedRequest, Upkeep, WriteEpoch
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
+
+if TYPE_CHECKING:
+    from tallystick._folder.holders import HolderLocks
 
 T = TypeVar("T")
 
@@ -53,6 +56,14 @@ _PAUSE_S: Final = 0.05
 _MAIN: Final = "main"
 
 
+class ClientLeases(NamedTuple):
+    """What the leases of one client share. Only a store in a folder has `holders`, whose locks show who is alive."""
+
+    calls: Calls
+    renewals: Renewals
+    holders: HolderLocks | None
+
+
 class Lease:
     """The exclusive right to write an agent's log: `async with agent.lease(ttl_s=10) as lease: ...`. Can be used once.
 
@@ -62,7 +73,7 @@ class Lease:
 
     def __init__(
         self,
-        calls: Calls,
+        leases: ClientLeases,
         ref: common_pb2.AgentRef,
         fence: WriteEpoch,
         *,
@@ -73,7 +84,7 @@ class Lease:
     ) -> None:
         if not 0 < ttl_s < math.inf or not wait_s >= 0:
             raise Invalid("ttl_s must be greater than 0 and finite, and wait_s at least 0", metadata={"field": "ttl_s"})
-        self._calls, self._ref, self._fence = calls, ref, fence
+        self._leases, self._calls, self._ref, self._fence = leases, leases.calls, ref, fence
         self._actor = actor
         self._holder = holder
         self._ttl_s = ttl_s
@@ -169,7 +180,7 @@ class Lease:
             StaleOwner: the lease was lost.
             Unavailable, Undecided: no majority answered; the lease is held until its time ends.
         """
-        await self._renew(self._calls.renewals.renew_single, timeout_s)
+        await self._renew(self._leases.renewals.renew_single, timeout_s)
 
     def _upkeep(self) -> Upkeep:
         return Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch, self._deferring_s)
@@ -177,25 +188,9 @@ class Lease:
     def _deferring_s(self) -> float | None:
         if not self._may_defer_begins:
             return None
-        # An overdue renewal gets its turn while the begin is stored. A step that blocks the loop would hold it back.
+        # An overdue renewal can run while the begin is stored. A step that blocks the loop would hold it back.
         remaining_s = self.remaining_s
         return remaining_s if remaining_s > self._ttl_s / 2 else 0.0
-
-    async def _enter_for_run(self, prefix: str) -> lease_pb2.RunStart | None:
-        """Enter the block. Return what the run with this prefix must know, or None if the node is an older one."""
-        self._run_prefix = prefix
-        await self.__aenter__()
-        start, self._run_start, self._run_prefix = self._run_start, None, ""
-        return start
-
-    def _was_released(self) -> None:
-        """Stop using and renewing the lease, since another request has released it."""
-        self._over.set()
-        self._fence.leave(self)
-        keeping, self._keeping = self._keeping, None
-        if keeping is not None:
-            keeping.cancel()
-        self._unlock_holder()
 
     @contextmanager
     def _renew_while_blocked(self) -> Iterator[None]:
@@ -205,7 +200,7 @@ class Lease:
 
     def _renew_in_step(self, name: str) -> AbstractContextManager[None]:
         renewal = self._blocked_renewal()
-        return nullcontext() if renewal is None else self._calls.renewals.watchdog.step(name, renewal)
+        return nullcontext() if renewal is None else self._leases.renewals.watchdog.step(name, renewal)
 
     def _blocked_renewal(self) -> BlockedRenewal | None:
         """Return what renews the lease from another thread. In a simulation, functions take no time and need none."""
@@ -240,13 +235,6 @@ class Lease:
             self.lose()
             raise self._lost_error()
         self._keep()
-
-    def _abandon(self) -> None:
-        """Let the lease run out instead of releasing it, as if this program had died."""
-        keeping, self._keeping = self._keeping, None
-        if keeping is not None:
-            keeping.cancel()
-        self.lose()
 
     def _confirm(self, sent_s: float) -> None:
         """Record that the renewal that was sent at this time succeeded. Safe to call from any thread."""
@@ -312,8 +300,8 @@ class Lease:
             self._unlock_holder()
 
     def _unlock_holder(self) -> None:
-        if self._calls.holders is not None:
-            self._calls.holders.remove(self._holder)
+        if self._leases.holders is not None:
+            self._leases.holders.remove(self._holder)
 
     def _lost_error(self) -> StaleOwner:
         return StaleOwner(f"the lease with epoch {self.epoch} is no longer held", metadata={"asked": str(self.epoch)})
@@ -336,8 +324,8 @@ class Lease:
             run_prefix=self._run_prefix,
         )
         await self._calls.background.settle(self._ref.agent)  # an earlier release may unlock the same holder name
-        if self._calls.holders is not None:  # before it has the lease, so that it never seems dead
-            self._calls.holders.add(self._holder)
+        if self._leases.holders is not None:  # before it has the lease, so that it never seems dead
+            self._leases.holders.add(self._holder)
         while True:
             sent_s = clock()
             asked = self._calls.write(lambda node: node.leases.AcquireLease, request, key=self._holder, timeout_s=None)
@@ -352,7 +340,7 @@ class Lease:
                     raise
                 if self.seen_epoch == 0:
                     self.seen_epoch = request.seen_epoch = int(held.metadata["epoch"])
-                abandoned = _AbandonedLease(self._calls, self._ref, held, self._actor)
+                abandoned = _AbandonedLease(self._leases, self._ref, held, self._actor)
                 if not await abandoned.release() and not await self._wait_free(deadline_s - clock(), abandoned):
                     raise
                 continue
@@ -377,10 +365,6 @@ class Lease:
                 await self._ends()
                 return True
         return False
-
-    async def _newest_epoch(self) -> int:
-        """Return the epoch of the log's newest lease, whoever holds it or has held it."""
-        return (await self._describe()).lease.epoch
 
     async def _describe(self) -> lease_pb2.DescribeLeaseResponse:
         read = lease_pb2.DescribeLeaseRequest(
@@ -413,7 +397,7 @@ class Lease:
 
     async def _renew_until_lost(self) -> None:
         """Renew until the lease is lost, together with the client's other leases."""
-        renewals = self._calls.renewals
+        renewals = self._leases.renewals
         while True:
             due_s = renewals.next_time_s(self._confirmed_s, self._ttl_s / RENEWALS)
             await asyncio.sleep(max(0.0, due_s - self._calls.runtime.clock()))
@@ -423,12 +407,6 @@ class Lease:
                 return
             except TallystickError:  # no majority: retry while time is left
                 await asyncio.sleep(min(_PAUSE_S, self.remaining_s))
-
-
-async def describe_lease(read: PagedRead, ref: common_pb2.AgentRef) -> LeaseInfo:
-    """Return the lease of a log, with its holder."""
-    answer = await read.send(lambda node: node.leases.DescribeLease, lease_pb2.DescribeLeaseRequest(agent=ref))
-    return convert.lease_info(answer.lease)
 
 
 async def release_lease(
@@ -450,14 +428,14 @@ class _AbandonedLease:
         held: the refusal that names its holder and its epoch.
     """
 
-    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, held: Conflict, actor: str) -> None:
-        self._calls = calls
+    def __init__(self, leases: ClientLeases, ref: common_pb2.AgentRef, held: Conflict, actor: str) -> None:
+        self._leases, self._calls = leases, leases.calls
         self._holder = held.metadata["holder"]
         self._request = lease_pb2.ReleaseLeaseRequest(agent=ref, epoch=int(held.metadata["epoch"]), actor=actor)
 
     async def release(self) -> bool:
         """Release the lease if its holder is dead. Return whether it was released, or has ended meanwhile."""
-        if self._calls.holders is None or not self._calls.holders.is_dead(self._holder):
+        if self._leases.holders is None or not self._leases.holders.is_dead(self._holder):
             return False
         with suppress(TallystickError):  # the next attempt to acquire the lease shows whether it has ended
             await self._calls.write(lambda node: node.leases.ReleaseLease, self._request, key="", timeout_s=None)
@@ -474,10 +452,41 @@ class _AbandonedLease:
             await asyncio.wait((watching,))
 
     async def _watch(self) -> None:
-        while self._calls.holders is not None:
+        while self._leases.holders is not None:
             if await self.release():
                 return
             await asyncio.sleep(_LOOK_EVERY_S)
+
+
+class ManagedLease(Lease):
+    """A lease that the client holds for a run or a pause. Programs never get one."""
+
+    async def enter_for_run(self, prefix: str) -> lease_pb2.RunStart | None:
+        """Enter the block. Return what the run with this prefix must know, or None if the node is an older one."""
+        self._run_prefix = prefix
+        await self.__aenter__()
+        start, self._run_start, self._run_prefix = self._run_start, None, ""
+        return start
+
+    def was_released(self) -> None:
+        """Stop using and renewing the lease, since another request has released it."""
+        self._over.set()
+        self._fence.leave(self)
+        keeping, self._keeping = self._keeping, None
+        if keeping is not None:
+            keeping.cancel()
+        self._unlock_holder()
+
+    def abandon(self) -> None:
+        """Let the lease run out instead of releasing it, as if this program had died."""
+        keeping, self._keeping = self._keeping, None
+        if keeping is not None:
+            keeping.cancel()
+        self.lose()
+
+    async def newest_epoch(self) -> int:
+        """Return the epoch of the log's newest lease, whoever holds it or has held it."""
+        return (await self._describe()).lease.epoch
 
 
 class ClaimedLease(Lease):
@@ -489,7 +498,7 @@ class ClaimedLease(Lease):
 
     def __init__(
         self,
-        calls: Calls,
+        leases: ClientLeases,
         ref: common_pb2.AgentRef,
         fence: WriteEpoch,
         actor: str,
@@ -498,7 +507,7 @@ class ClaimedLease(Lease):
         epoch: int,
         sent_s: float,
     ) -> None:
-        super().__init__(calls, ref, fence, actor=actor, holder=holder, ttl_s=ttl_s, wait_s=0)
+        super().__init__(leases, ref, fence, actor=actor, holder=holder, ttl_s=ttl_s, wait_s=0)
         held = lease_pb2.LeaseInfo(agent=ref, epoch=epoch, holder=holder, change=lease_pb2.LEASE_CHANGE_ACQUIRED)
         self._info, self._confirmed_s = convert.lease_info(held), sent_s
         self._has_ended = False

@@ -1,4 +1,4 @@
-"""The lease epoch that writes of an `Agent` object carry.
+"""When an `Agent` object may write: under the epoch of its lease, and not while its run is paused.
 
 A write that a node refuses as `StaleOwner` ends the lease in this client, and a lost lease sends no more writes. The
 lease of a run is acquired again instead, unless another client had it meanwhile (`runs/lease.py`).
@@ -6,12 +6,12 @@ lease of a run is acquired again instead, unless another client had it meanwhile
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from tallystick.errors import Invalid, Refused, StaleOwner, Unavailable
-from tallystick.leases.pause_gate import PauseGate
 
 NO_LEASE: Final = 0
 """The epoch of writes without a lease."""
@@ -65,6 +65,59 @@ class Upkeep(NamedTuple):
 
 
 _NO_UPKEEP: Final = Upkeep()
+
+
+class PauseGate:
+    """While it is closed, no step begins. Those that have begun finish, with their inner steps and writes."""
+
+    def __init__(self) -> None:
+        self._open = asyncio.Event()
+        self._open.set()
+        self._steps = 0
+        self._writes = 0
+
+    @property
+    def is_open(self) -> bool:
+        return self._open.is_set()
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether nothing runs, and nothing will until the gate is opened."""
+        return not (self.is_open or self._steps or self._writes)
+
+    def open(self) -> None:
+        self._open.set()
+
+    def close(self) -> None:
+        self._open.clear()
+
+    @asynccontextmanager
+    async def step(self, *, may_join: bool) -> AsyncGenerator[None]:
+        """Wait until an attempt at a step may begin, and count it within the block.
+
+        Args:
+            may_join: it also begins at a closed gate while another step runs.
+        """
+        await self._wait(may_join=may_join)
+        self._steps += 1
+        try:
+            yield
+        finally:
+            self._steps -= 1
+
+    @asynccontextmanager
+    async def write(self) -> AsyncGenerator[None]:
+        """Do the same for a write."""
+        await self._wait(may_join=True)
+        self._writes += 1
+        try:
+            yield
+        finally:
+            self._writes -= 1
+
+    async def _wait(self, *, may_join: bool) -> None:
+        while not (self.is_open or (may_join and self._steps)):
+            await self._open.wait()
 
 
 class WriteEpoch:

@@ -9,23 +9,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Container, Mapping, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple, Protocol, Self
 
 from tallystick._model import convert
 from tallystick._model.causality import Observed, observed
-from tallystick._model.listings import BranchInfo
+from tallystick._model.listings import BranchInfo, LeaseInfo
 from tallystick._model.log import Consistency, DecidedMutation, Mutation, Revision, Snapshot
-from tallystick._rpc.calls import Calls
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Compacted, Conflict, Invalid, NotFound, Reason, TallystickError
+from tallystick.history.agent_like import AgentLike
 from tallystick.leases.write_epoch import NO_LEASE
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.migration_results import MigrationResult
 from tallystick.schemas.upcasters import UpcasterChain
 from tallystick.schemas.version_cache import newer
 from tallystick.v1 import common_pb2, state_pb2
-
-if TYPE_CHECKING:
-    from tallystick.agents.agent import Agent
 
 
 class LogChanges(NamedTuple):
@@ -44,6 +42,15 @@ class LogChanges(NamedTuple):
     changes_state: bool
 
 
+class _Agent(AgentLike, Protocol):
+    async def describe_lease(self, *, consistency: Consistency, timeout_s: float | None) -> LeaseInfo: ...
+    async def migrate(self, *, timeout_s: float | None) -> MigrationResult | None: ...
+    async def fork(
+        self, branch: str, *, at: int, exist_ok: bool, idempotency_key: str, timeout_s: float | None
+    ) -> Self: ...
+    def branches(self, *, consistency: Consistency, timeout_s: float | None) -> AsyncGenerator[BranchInfo, None]: ...
+
+
 class LogClient:
     """Sends the appends of an outbox to one log.
 
@@ -54,12 +61,12 @@ class LogClient:
 
     def __init__(
         self,
-        agent: Agent,
-        calls: Calls,
+        agent: _Agent,
+        calls: ClientCalls,
         ref: common_pb2.AgentRef,
         actor: str,
         epoch: Callable[[], int],
-        on_fork: Callable[[Agent], LogClient],
+        on_fork: Callable[[Any], LogClient],
     ) -> None:
         self.agent = agent
         self.runtime = calls.runtime

@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias, cast
 from tallystick._inspection.stacks import callers
 from tallystick._model.json import JSONLike, decode, encode
 from tallystick._model.step_names import is_bookkeeping
-from tallystick._rpc.background import Background
+from tallystick._rpc.cancellation import Background
 from tallystick._util.signatures import signature
 from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.runs.step_values import Happened, Step, StepError, StepStatus

@@ -11,20 +11,17 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Final, Self, TypeAlias
+from typing import Final, Self
 
 from tallystick.errors import Conflict, Reason, StaleOwner, TallystickError
-from tallystick.leases.lease import Lease
+from tallystick.leases.lease import ManagedLease
 from tallystick.leases.write_epoch import Upkeep, WriteEpoch
+from tallystick.runs.steps import StepRequests
 from tallystick.v1 import lease_pb2
 
 log = logging.getLogger(__name__)
-
-MakeLease: TypeAlias = Callable[[WriteEpoch, float], Lease]
-"""Makes a lease for a `WriteEpoch` that waits this long, in seconds."""
 
 _WAIT_S: Final = 3600.0
 """How long one attempt to acquire the lease waits. There is always another one."""
@@ -37,18 +34,18 @@ class RunLease:
     """Holds an agent's lease for a run: `async with RunLease(...)`.
 
     Args:
-        fence: gets the epoch, so all writes of the `Agent` object carry it.
+        writer: its fence gets the epoch, so all writes of the `Agent` object carry it.
 
     Attributes:
         prefix: that of the names of the run's steps. If it is set, `start` comes with the lease.
         start: what the run must know; None before the lease is acquired, and from an older node.
     """
 
-    def __init__(self, agent: str, fence: WriteEpoch, make: MakeLease) -> None:
-        self._agent = agent
-        self._fence = fence
-        self._make = make
-        self._lease: Lease | None = None
+    def __init__(self, writer: StepRequests, ttl_s: float) -> None:
+        self._agent = writer.ref.agent
+        self._fence = writer.fence
+        self._writer, self._ttl_s = writer, ttl_s
+        self._lease: ManagedLease | None = None
         self._own = WriteEpoch()
         self._lost: StaleOwner | None = None
         self._renewing = asyncio.Lock()
@@ -100,7 +97,7 @@ class RunLease:
         """Record that the end of the run has released the lease with this epoch."""
         self._is_left = True
         if epoch == self.epoch:
-            self._held._was_released()  # noqa: SLF001 - it is no part of the public class
+            self._held.was_released()
 
     async def acquire_again(self, epoch: int, *, after: str = "it") -> None:
         """Acquire the lease again, after a write with this epoch was refused, or to end this epoch.
@@ -119,9 +116,9 @@ class RunLease:
             self._check_not_left(epoch)
             with suppress(TallystickError):
                 await self._held.release()
-            lease, epoch_now = self._make(self._own, 0.0), 0
+            lease, epoch_now = self._make(0.0), 0
             # To acquire it only to find out would end the run of the other client, if its lease has run out too.
-            if await lease._newest_epoch() == epoch:  # noqa: SLF001 - it is no part of the public class
+            if await lease.newest_epoch() == epoch:
                 with suppress(Conflict):
                     epoch_now = (await lease.__aenter__()).epoch
             if epoch_now == epoch + 1 and not self._is_left:
@@ -137,18 +134,23 @@ class RunLease:
             self._check_not_left(epoch)
             raise self._lost
 
+    def _make(self, wait_s: float) -> ManagedLease:
+        calls, ref, actor = self._writer.calls, self._writer.ref, self._writer.actor
+        holder = holder_name(actor, calls.runtime.new_key())
+        return ManagedLease(calls.leases, ref, self._own, actor=actor, holder=holder, ttl_s=self._ttl_s, wait_s=wait_s)
+
     def _check_not_left(self, epoch: int) -> None:
         """Refuse a write that has outlasted the run, since nothing would release a lease that it acquires."""
         if self._is_left:
             raise StaleOwner(f"the run of agent {self._agent!r} has released its lease", metadata={"asked": str(epoch)})
 
-    async def _acquire(self) -> Lease:
+    async def _acquire(self) -> ManagedLease:
         """Wait for the lease without a time limit, and log at once who has it."""
         wait_s, waits_for = 0.0, ""
         while True:
-            lease = self._make(self._own, wait_s)
+            lease = self._make(wait_s)
             try:
-                self.start = await lease._enter_for_run(self.prefix)  # noqa: SLF001 - no part of the public class
+                self.start = await lease.enter_for_run(self.prefix)
             except Conflict as held:
                 if held.reason is not Reason.LEASE_HELD:
                     raise
@@ -160,7 +162,7 @@ class RunLease:
                 log.warning("agent %s runs in %s: waiting until that ends", self._agent, place_of(holder))
 
     @property
-    def _held(self) -> Lease:
+    def _held(self) -> ManagedLease:
         if self._lease is None:
             raise RuntimeError("the lease was not acquired")
         return self._lease

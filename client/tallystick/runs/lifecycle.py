@@ -6,19 +6,18 @@ import asyncio
 import inspect
 import itertools
 import logging
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
+from tallystick._util.caller_thread import Submit
 from tallystick.errors import Invalid, TallystickError, Unavailable, Undecided
-from tallystick.leases.pause_gate import PauseGate
-from tallystick.leases.write_epoch import NO_LEASE
+from tallystick.leases.write_epoch import NO_LEASE, PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.child_runs import ChildCall
@@ -41,22 +40,20 @@ from tallystick.runs.identity import (
 from tallystick.runs.lease import RunLease
 from tallystick.runs.log import AgentLog, EarlierStep
 from tallystick.runs.notes import OBJECT, Notes
-from tallystick.runs.pause import PauseGrants
+from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.questions import Question, schema_of
 from tallystick.runs.replay import Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.runs.step_values import StepError
+from tallystick.runs.steps import StepRequests
 from tallystick.runs.threads import watching_threads
 from tallystick.v1 import lease_pb2
 
 if TYPE_CHECKING:
-    from tallystick._rpc.environment import Environment
     from tallystick.agents.agent import Agent
     from tallystick.runs.questions import Questions
-
-Submit: TypeAlias = "Callable[[Coroutine[object, None, JSON]], Future[JSON]]"
 
 logger = logging.getLogger(__name__)
 
@@ -68,8 +65,8 @@ _start_locks: Final[WeakValueDictionary[tuple[object, ...], asyncio.Lock]] = Wea
 
 
 @dataclass(slots=True)
-class Execution:
-    """One execution of a run's function.
+class RunCall:
+    """One call of a run's function.
 
     Attributes:
         scope: the function is called within it. None: it is not to be called, since `result` is already known.
@@ -98,11 +95,11 @@ class _Found(NamedTuple):
 class Runs:
     """The runs of one `Agent` object."""
 
-    def __init__(self, agent: Agent, questions: Questions, pauses: PauseGrants, environment: Environment) -> None:
-        self._agent = agent
+    def __init__(self, agent: Agent, writer: StepRequests, questions: Questions) -> None:
+        self._agent, self._writer = agent, writer
         self._questions = questions
-        self._pauses = pauses
-        self._environment = environment
+        self._pauses = PauseGrants(PauseLeases(writer.calls, writer.ref, writer.actor), writer.fence)
+        self._environment = writer.calls.runtime
         self._one_at_a_time = asyncio.Lock()
         self._scope: Scope | None = None
 
@@ -112,23 +109,24 @@ class Runs:
         function: Callable[..., object],
         args: tuple[object, ...],
         kwargs: Mapping[str, object],
-        lease: RunLease,
         *,
         resume: bool,
-        submit: Submit | None = None,
-    ) -> AsyncGenerator[Execution]:
-        """Begin a run, or continue the last one if it has not ended: `async with runs.begin(...) as execution`.
+        ttl_s: float,
+        submit: Submit[JSON] | None = None,
+    ) -> AsyncGenerator[RunCall]:
+        """Begin a run, or continue the last one if it has not ended: `async with runs.begin(...) as call`.
 
         The end of the block ends the run, and so does `GiveUp`. Any other exception leaves it to be continued.
 
         Args:
-            lease: acquired unless the `Agent` object has one.
+            ttl_s: that of the lease, which is acquired unless the `Agent` object has one.
             submit: starts a coroutine on this event loop, from another thread; None: as asyncio does.
 
         Raises:
             RuntimeError: called by code of a run of this agent, which would wait for itself.
         """
         self._check_not_inside()
+        lease = RunLease(self._writer, ttl_s)
         arguments = run_arguments(function, args, kwargs)
         identity = run_identity(function, arguments)
         caller = CURRENT.get()
@@ -138,7 +136,7 @@ class Runs:
                 await self._end_if_open(kept[0], lease)
             finally:
                 await child.returns()
-            yield Execution(None, kept[1])
+            yield RunCall(None, kept[1])
             return
         lease.prefix = identity
         async with nullcontext() if child is None else child.making(), self._holding(lease) as gate:
@@ -153,11 +151,11 @@ class Runs:
             run = Run(self._key, replay, asking, submit)
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
-            execution = Execution(scope)
+            call = RunCall(scope)
             try:
                 with watching_threads():
                     try:
-                        yield execution
+                        yield call
                     finally:
                         run.has_ended, self._scope = True, None
             except GiveUp as given_up:
@@ -175,7 +173,7 @@ class Runs:
                 raise
             replay.warn_if_past_cancel(scope)
             if child is not None:
-                await child.keep(name, execution.result)
+                await child.keep(name, call.result)
             await self._end(name, log, lease, may_have_questions=asking.has_asked or _has_questions(lease))
 
     async def _end(self, name: str, log: AgentLog, lease: RunLease | None = None, *, may_have_questions: bool) -> None:
@@ -184,26 +182,26 @@ class Runs:
         if may_have_questions:
             await self._questions.withdraw(agent.name, branch=agent.branch, run=name)
         await self._settle()
-        releases_lease = lease is not None and agent._fence.lease is lease  # noqa: SLF001 - no part of the public class
+        releases_lease = lease is not None and self._writer.fence.lease is lease
         if (epoch := await log.end_run(ended_name(name), releases_lease=releases_lease)) and lease is not None:
             lease.was_released(epoch)
 
     async def _settle(self) -> None:
         """Let the agent's cancelled steps store their ends."""
-        await self._agent._calls.background.settle(self._agent.name)  # noqa: SLF001 - no part of the public class
+        await self._writer.calls.background.settle(self._agent.name)
 
     @asynccontextmanager
     async def _holding(self, lease: RunLease) -> AsyncGenerator[PauseGate]:
         """Wait for the agent's earlier runs and for its lease."""
         async with AsyncExitStack() as stack:
-            await stack.enter_async_context(_in_start_order(self._agent))
+            await stack.enter_async_context(_in_start_order(self._agent, self._writer))
             await stack.enter_async_context(self._one_at_a_time)
             if self._agent.epoch == NO_LEASE:
                 await stack.enter_async_context(lease)
             else:
                 await self._settle()
             if lease.start is not None:
-                self._agent._step_requests.saw_end_of_log(lease.start.seq)  # noqa: SLF001 - no part of the public class
+                self._writer.saw_end_of_log(lease.start.seq)
             is_free = lease.start is not None and not lease.start.is_pause_asked
             gate = await stack.enter_async_context(self._pauses.granting(is_claimed=is_free))
             stack.callback(self._agent.steps.forget)
@@ -215,7 +213,7 @@ class Runs:
         if next_run(identity, await self._agent.steps.first_completed(identity)) != name:
             return
         async with self._holding(lease):
-            await self._end(name, AgentLog(self._agent), may_have_questions=True)
+            await self._end(name, AgentLog(self._agent, self._writer), may_have_questions=True)
 
     def use(self) -> None:
         """Make the current run that of this thread.
@@ -240,7 +238,7 @@ class Runs:
             raise RuntimeError(f"agent {name!r} already runs the function that calls this: run another agent")
 
     def _log(self, found: _Found) -> AgentLog:
-        log = AgentLog(self._agent)
+        log = AgentLog(self._agent, self._writer)
         log.defer_begins([step.name for step in found.earlier] + [ended_name(found.name)] * found.has_begun_end)
         return log
 
@@ -249,7 +247,7 @@ class Runs:
 
         The run has the function's usual name, unless a function of that name in another file has it in use.
         """
-        log, twins = AgentLog(self._agent), twin_modules(function)
+        log, twins = AgentLog(self._agent, self._writer), twin_modules(function)
 
         async def newest(stored_name: str | None) -> _Found:
             if stored_name is None and (start := lease.start) and start.has_all_steps and not start.is_pause_asked:
@@ -276,7 +274,7 @@ class Runs:
             if found.results is None:
                 await self._agent.steps.load(prefix=f"{run.name}:")
             else:
-                self._agent.steps._use_loaded(found.results)  # noqa: SLF001 - it is no part of the public class
+                self._writer.loaded = found.results
             await run.replay.load(earlier)
             logger.warning(
                 "agent %s continues its run of %s from %s, with %d kept results; resume=False begins again",
@@ -382,13 +380,13 @@ async def _ends_log(agent: Agent, name: str) -> bool:
 
 
 @asynccontextmanager
-async def _in_start_order(agent: Agent) -> AsyncGenerator[None]:
+async def _in_start_order(agent: Agent, writer: StepRequests) -> AsyncGenerator[None]:
     """Wait until the client's earlier runs of an agent have ended, and hold back its later ones within the block.
 
     The nodes give a free lease to whoever asks first, so only one of these runs asks at a time. If the `Agent` object
     has a lease of its own, the run does not wait, because the others are waiting for that lease.
     """
-    calls, lease = agent._calls, agent._fence.lease  # noqa: SLF001 - they are no part of the public class
+    calls, lease = writer.calls, writer.fence.lease
     if lease is not None and not isinstance(lease, RunLease):
         yield
         return

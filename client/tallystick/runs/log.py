@@ -1,25 +1,46 @@
-"""Where a run keeps the results of its steps: the steps of its agent."""
+"""Where a run keeps the results of its steps: the steps of its agent.
+
+A plain step needs only one commit, because its begin is deferred and goes with its end. Such a step is repeated if its
+outcome is unknown, so nothing depends on knowing that it has begun. The log gets the same two entries as for any step.
+The begin is deferred only if all of this holds:
+
+- It is the first attempt, and the run knows that, since it holds the lease and has loaded the names of its steps.
+- By this client's clock, half of the lease is left. If it was revoked, the step runs, and its result is refused.
+- All nodes support it.
+
+The begin is stored earlier if the step takes long, so that people see what the agent is doing. It is also stored before
+anything that belongs to the attempt: its inner calls, and its output in a workflow.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, cast
 
 from tallystick._model.json import JSON
-from tallystick._model.log import Consistency, Operation, OperationKind
-from tallystick.errors import Compacted, Invalid, NotFound, Reason
-from tallystick.runs.agent_step import NOT_BEGUN
-from tallystick.runs.deferred import DeferredBegin, DeferredSteps
+from tallystick._model.log import MAIN, Consistency, Operation, OperationKind
+from tallystick._model.step_names import is_bookkeeping
+from tallystick.errors import Compacted, Invalid, NotFound, Reason, Refused, TallystickError
+from tallystick.runs.agent_step import NOT_BEGUN, not_stored, recording_failure
 from tallystick.runs.previews import preview_of
 from tallystick.runs.recorded_arguments import CallArguments
 from tallystick.runs.retry import GiveUp
-from tallystick.runs.step_values import StepStatus
-from tallystick.runs.steps import LogHasMovedError, StepExtras
+from tallystick.runs.step_values import StepError, StepStatus
+from tallystick.runs.steps import LogHasMovedError, StepExtras, StepRequests
+from tallystick.v1 import step_pb2
 
 if TYPE_CHECKING:
     from tallystick.agents.agent import Agent
+
+BEGIN_AFTER_S: Final = 0.1
+"""How long a plain step of a run may take before its begin is stored on its own."""
+
+_LONGEST_MS: Final = 2**32 - 1
+_NOT_OURS: Final = frozenset({Reason.STEP_CONFLICT, Reason.STEP_NOT_FOUND, Reason.AGENT_NOT_FOUND})
+"""A delayed write under the same lease has changed the step, or the node has ignored `begins`."""
 
 Effect: TypeAlias = "Callable[[str], Awaitable[JSON]]"
 """The side effect of a step, with the parameter `effect_key`."""
@@ -97,23 +118,68 @@ class RunLog(Protocol):
         """Return a step that was begun before, or None."""
 
 
+class DeferredBegin:
+    """The begin of the first attempt at a step, whose function already runs."""
+
+    def __init__(self, writer: StepRequests, name: str, cause: str) -> None:
+        self.name: Final = name
+        self.cause: Final = cause
+        self.is_stored = False
+        self._writer = writer
+        self._since_s = writer.calls.runtime.clock()
+        self._storing = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def elapsed_ms(self) -> int:
+        """The time since the function was called."""
+        return min(int((self._writer.calls.runtime.clock() - self._since_s) * 1000), _LONGEST_MS)
+
+    async def store(self) -> None:
+        """Store it now. The end may be on its way too: whichever arrives first begins the step."""
+        async with self._storing:
+            if not self.is_stored:
+                request = step_pb2.BeginStepRequest(name=self.name, cause=self.cause, elapsed_ms=self.elapsed_ms)
+                sending = self._writer.write(lambda node: node.steps.BeginStep, request, None)
+                await self._writer.calls.background.complete(sending, self._writer.ref.agent)
+                self.is_stored = True
+
+    async def during(self, work: Awaitable[JSON]) -> JSON:
+        """Return the result of the step's function, and store the begin beside it if it takes long."""
+        timer = asyncio.get_running_loop().call_later(BEGIN_AFTER_S, self._start_storing)
+        try:
+            return await work
+        finally:
+            timer.cancel()
+            if self._task is not None:
+                self._task.cancel()  # A request that was sent finishes in the background.
+
+    def _start_storing(self) -> None:
+        async def store() -> None:
+            with suppress(TallystickError):  # The end of the step tries again, and raises the error.
+                await self.store()
+
+        self._task = asyncio.create_task(store())
+
+
 class AgentLog:
     """The steps of an agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, agent: Agent, writer: StepRequests) -> None:
+        self.agent = agent
         self._arguments = CallArguments(agent)
-        self._writer, self._fence = agent._step_requests, agent._fence  # noqa: SLF001 - no part of the public class
-        self._has_previews = agent.client._previews  # noqa: SLF001
-        self._deferred: DeferredSteps | None = None
+        self._steps, self._writer, self.fence = agent.steps, writer, writer.fence
+        self._begun: set[str] | None = None
+        self._unstored: dict[str, DeferredBegin] = {}
+        """The deferred begins of the attempts whose end is not stored, by the name of their step."""
 
     def defer_begins(self, begun: Iterable[str]) -> None:
         """Store plain steps with one commit from now on. `begun` has the names of all that the run has begun."""
-        self._deferred = DeferredSteps(self._agent.steps, self._writer, self._fence, begun, self._store_again)
+        self._begun = set(begun)
 
     def deferred_begin(self, name: str) -> DeferredBegin | None:
         """Return the begin of a step's attempt if it was deferred, until its end is stored. Any thread may ask."""
-        return None if self._deferred is None else self._deferred.unstored.get(name)
+        return self._unstored.get(name)
 
     async def store_begin(self, name: str) -> None:
         """Store the begin of a running step, if that was deferred."""
@@ -122,8 +188,16 @@ class AgentLog:
 
     async def end_run(self, name: str, *, releases_lease: bool) -> int:
         """Store the step that ends a run. Return the epoch of the lease if the same commit has released it, else 0."""
-        if self._deferred is not None and self._deferred.take(name):
-            return await self._deferred.end_run(name, releases_lease=releases_lease)
+        if self._note_attempt(name):
+            request = step_pb2.EndStepRequest(result=b"null", releases_lease=releases_lease)
+            try:
+                await self._end(DeferredBegin(self._writer, name, ""), request)
+            except Refused as error:
+                if error.reason not in _NOT_OURS:
+                    raise
+            else:
+                self._steps.completions += 1
+                return request.epoch if releases_lease else 0
         await self._store_again(name, None, "")
         return 0
 
@@ -140,30 +214,82 @@ class AgentLog:
         shown: Mapping[str, JSON] | None = None,
     ) -> JSON:
         """Return the result of a step; run its effect if there is none. See `RunLog`."""
-        writer, is_supported = self._writer, self._fence.deferring_s() is not None
-        preview = preview_of(shown, writer.calls.guard) if shown and self._has_previews and is_supported else ""
+        writer, is_supported = self._writer, self.fence.deferring_s() is not None
+        preview = preview_of(shown, writer.calls.guard) if shown and writer.calls.has_previews and is_supported else ""
         with writer.adding(name, StepExtras(preview)) if preview else nullcontext():
-            if self._deferred is not None and self._deferred.take(name) and may_defer:
-                return await self._deferred.run(name, lambda: effect(""), cause)
+            if self._note_attempt(name) and may_defer:
+                return await self._in_one_commit(name, lambda: effect(""), cause)
             await self.store_begin(name)  # An attempt that was cancelled counts too.
-            if arguments is None or self._agent.steps.loaded(name) is not None:
-                return await self._step(name, effect, repeats, change, cause)
+            if arguments is None or self._steps.loaded(name) is not None:
+                return await self._in_two_commits(name, effect, repeats, change, cause)
             last_seq = writer.likely_seq() if is_supported else None
             if last_seq is not None and (call := self._arguments.with_begin(name, arguments, last_seq)):
                 with suppress(LogHasMovedError), writer.adding(name, StepExtras(preview, call[0], last_seq)):
-                    return await self._step(name, effect, repeats, change, call[1])
-            return await self._step(name, effect, repeats, change, await self._arguments.record(name, arguments))
+                    return await self._in_two_commits(name, effect, repeats, change, call[1])
+            cause = await self._arguments.record(name, arguments)
+            return await self._in_two_commits(name, effect, repeats, change, cause)
 
-    async def _step(self, name: str, effect: Effect, repeats: bool, change: Change | None, cause: str) -> JSON:
+    def _note_attempt(self, name: str) -> bool:
+        """Record that an attempt at a step is made now, and return whether its begin can be deferred."""
+        if self._begun is None:
+            return False
+        is_first = name not in self._begun
+        self._begun.add(name)
+        return is_first and (self.fence.deferring_s() or 0) > BEGIN_AFTER_S and not self._writer.calls.closed
+
+    async def _in_one_commit(self, name: str, effect: Callable[[], Awaitable[JSON]], cause: str) -> JSON:
+        """Make an attempt whose begin is deferred. It returns and raises what `Agent.step` would."""
+        ref = self._writer.ref
+        async with self._writer.calls.running_steps.hold((ref.namespace, ref.agent, ref.branch or MAIN, name)):
+            begin = self._unstored[name] = DeferredBegin(self._writer, name, cause)
+            with self.fence.renewed_in_step(name):
+                try:
+                    result = await begin.during(effect())
+                except Exception as error:
+                    await self._fail(begin, error, error)
+                    self._steps.failed(name, error)
+                    raise
+                return await self._complete(begin, result)
+
+    async def _complete(self, begin: DeferredBegin, result: JSON) -> JSON:
+        results = self._steps.results
+        try:
+            text = results.text(result)
+            await self._end(begin, step_pb2.EndStepRequest(result=await results.store_text(text, None)))
+        except Refused as error:
+            if error.reason in _NOT_OURS:
+                return await self._store_again(begin.name, result, begin.cause)
+            await self._fail(begin, error, not_stored(begin.name, error))
+            raise
+        self._steps.completions += not is_bookkeeping(begin.name)
+        return await results.restored(text)  # It has passed through JSON, as a kept one has.
+
+    async def _fail(self, begin: DeferredBegin, error: Exception, reason: StepError | Exception) -> None:
+        stored = StepError.of(reason, self._steps.results.error)
+        with recording_failure(begin.name, error):
+            message = step_pb2.StepError(type=stored.type, message=stored.message)
+            await self._end(begin, step_pb2.EndStepRequest(error=message))
+
+    async def _end(self, begin: DeferredBegin, request: step_pb2.EndStepRequest) -> None:
+        request.name, request.attempt, request.cause = begin.name, 1, begin.cause
+        if not begin.is_stored:
+            request.begins, request.elapsed_ms = True, begin.elapsed_ms
+        await self._writer.write(lambda node: node.steps.EndStep, request, None)
+        begin.is_stored = True
+        self._unstored.pop(begin.name, None)
+
+    async def _in_two_commits(
+        self, name: str, effect: Effect, repeats: bool, change: Change | None, cause: str
+    ) -> JSON:
         if not repeats:
-            self._agent.steps.retries.discard(name)  # a supervisor would let it run again
+            self._steps.retries.discard(name)  # a supervisor would let it run again
         policy: Literal["retry", "raise"] = "retry" if repeats else "raise"
 
         async def operations(_: JSON) -> Sequence[Operation]:
             made = change() if change is not None else None
             return await self._refused_operations(name) if made is None else made
 
-        return await self._agent.step(
+        return await self.agent.step(
             name,
             effect,
             on_ambiguous=policy,
@@ -176,7 +302,7 @@ class AgentLog:
         """Return the steps that a run has begun."""
         found: list[EarlierStep] = []
         try:
-            async for step in self._agent.steps.list(prefix=f"{run}:", consistency=Consistency.SESSION):
+            async for step in self._steps.list(prefix=f"{run}:", consistency=Consistency.SESSION):
                 is_completed = step.status is StepStatus.COMPLETED
                 found.append(
                     EarlierStep(
@@ -191,30 +317,30 @@ class AgentLog:
     async def cause(self, seq: int) -> str | None:
         """Return the cause of an entry; None if retention has removed it."""
         with suppress(Compacted):
-            entries = [each async for each in self._agent.log(after_seq=seq - 1, limit=1)]
+            entries = [each async for each in self.agent.log(after_seq=seq - 1, limit=1)]
             if entries and entries[0].seq == seq:  # With `after_seq=0`, the log begins at its oldest retained entry.
                 return entries[0].cause
         return None
 
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""
-        return await self._agent.steps.kept_state.get(lambda: self._agent.rehydrate(tail=0))
+        return await self._steps.kept_state.get(lambda: self.agent.rehydrate(tail=0))
 
     async def find(self, name: str) -> StoredStep | None:
         """Return a step that was begun before; None if there is none, or if its effect surely did not happen.
 
         Only the holder of the lease writes steps, so a read that includes its own writes is enough.
         """
-        if self._agent.steps.loaded(name) is not None:
-            return StoredStep(is_completed=True, result=await self._agent.step(name, _unreachable))
+        if self._steps.loaded(name) is not None:
+            return StoredStep(is_completed=True, result=await self.agent.step(name, _unreachable))
         try:
-            step = await self._agent.steps.get(name, consistency=Consistency.SESSION)
+            step = await self._steps.get(name, consistency=Consistency.SESSION)
         except NotFound as error:
             if error.reason not in (Reason.STEP_NOT_FOUND, Reason.AGENT_NOT_FOUND):
                 raise
             return None
         if step.status is StepStatus.COMPLETED:
-            result = await self._agent.steps.results.restored(step.result_json)
+            result = await self._steps.results.restored(step.result_json)
             is_refused = bool(step.refused_change_json)
             return StoredStep(is_completed=True, result=result, ended_seq=step.ended_seq, has_refused_change=is_refused)
         if step.error is not None and (step.error == NOT_BEGUN or step.error.type == GiveUp.__name__):
@@ -222,7 +348,7 @@ class AgentLog:
         return StoredStep(is_completed=False, arguments=await self._arguments.read(name, step.begun_seq))
 
     async def _store_again(self, name: str, result: JSON, cause: str) -> JSON:
-        return await self._agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)
+        return await self.agent.step(name, returning(result), on_ambiguous="retry", on_failed="retry", cause=cause)
 
     async def _refused_operations(self, name: str) -> list[Operation]:
         """Return the operations of a completed step whose change was refused, to try them again.
@@ -230,7 +356,7 @@ class AgentLog:
         Raises:
             Invalid: they were too large to be kept.
         """
-        refused = (await self._agent.steps.get(name)).refused_change
+        refused = (await self._steps.get(name)).refused_change
         listed = refused.get("operations") if isinstance(refused, dict) else None
         if not isinstance(listed, list):
             raise Invalid(

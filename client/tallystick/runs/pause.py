@@ -29,12 +29,11 @@ from tallystick._model.events import LeaseEvent
 from tallystick._model.listings import LeaseChange, LeaseInfo
 from tallystick._model.log import Consistency
 from tallystick._model.owned_names import pause_request, prefix_of_pauses
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.watch import watch
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Compacted, Conflict, Reason, StaleOwner, TallystickError
-from tallystick.leases.lease import DEFAULT_TTL_S, Lease
-from tallystick.leases.pause_gate import PauseGate
-from tallystick.leases.write_epoch import Upkeep, WriteEpoch
+from tallystick.leases.lease import DEFAULT_TTL_S, ManagedLease
+from tallystick.leases.write_epoch import PauseGate, Upkeep, WriteEpoch
 from tallystick.runs.lease import holder_name, place_of
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2
 
@@ -50,7 +49,7 @@ log = logging.getLogger(__name__)
 class PauseLeases:
     """The lease of a log, and the two that its pauses signal by."""
 
-    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, actor: str) -> None:
+    def __init__(self, calls: ClientCalls, ref: common_pb2.AgentRef, actor: str) -> None:
         asked, granted = pause_request(ref.agent, ref.branch), f"{prefix_of_pauses(ref.agent, ref.branch)}granted"
         owner = common_pb2.Owner(agent=ref.agent, branch=ref.branch)
         self.calls: Final = calls
@@ -59,10 +58,14 @@ class PauseLeases:
         self.granted: Final = common_pb2.AgentRef(namespace=ref.namespace, agent=granted, owner=owner)
         self._actor = actor
 
-    def lease(self, ref: common_pb2.AgentRef, fence: WriteEpoch, *, holder: str = "", wait_s: float = 0.0) -> Lease:
+    def lease(
+        self, ref: common_pb2.AgentRef, fence: WriteEpoch, *, holder: str = "", wait_s: float = 0.0
+    ) -> ManagedLease:
         """Return one of them, to be acquired."""
         holder = holder or holder_name(self._actor or "pause", self.calls.runtime.new_key())
-        return Lease(self.calls, ref, fence, actor=self._actor, holder=holder, ttl_s=DEFAULT_TTL_S, wait_s=wait_s)
+        return ManagedLease(
+            self.calls.leases, ref, fence, actor=self._actor, holder=holder, ttl_s=DEFAULT_TTL_S, wait_s=wait_s
+        )
 
     async def describe(self, ref: common_pb2.AgentRef) -> LeaseInfo:
         """Read one of them. Later session reads see all that the other side wrote before."""
@@ -88,7 +91,9 @@ class PauseLeases:
 
     def is_in_use(self, lease: LeaseInfo) -> bool:
         """Return whether a lease is held, by a program that is not known to be dead."""
-        return lease.is_held and not (self.calls.holders is not None and self.calls.holders.is_dead(lease.holder))
+        return lease.is_held and not (
+            self.calls.leases.holders is not None and self.calls.leases.holders.is_dead(lease.holder)
+        )
 
 
 class Pause:
@@ -138,9 +143,9 @@ class Pause:
         with self._held.request.renewed_in_step(name), self._held.lease.renewed_in_step(name):
             yield
 
-    def _abandon_if_undecided(self, request: Lease, undecided_before: int) -> None:
+    def _abandon_if_undecided(self, request: ManagedLease, undecided_before: int) -> None:
         if self._fence.undecided_writes > undecided_before and not self._held.lease.is_held:
-            request._abandon()  # noqa: SLF001 - it is no part of the public class
+            request.abandon()
 
     async def _wait_for_lease(self, deadline_s: float) -> None:
         """Acquire the agent's lease if it is free, or wait until its run hands it over."""

@@ -26,9 +26,9 @@ from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency, Operation, Revision
 from tallystick._model.owned_names import owned, owner_of, prefix_of_questions
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
 from tallystick._rpc.watch import current_revision, watch
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import AlreadyExists, Compacted, Conflict, Invalid, NotFound, Reason
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
 from tallystick.runs.retry import mark_final
@@ -170,7 +170,7 @@ class Questions:
         agent: returns an agent by its name.
     """
 
-    def __init__(self, calls: Calls, namespace: str, agent: Callable[[str], Agent]) -> None:
+    def __init__(self, calls: ClientCalls, namespace: str, agent: Callable[[str], Agent]) -> None:
         self._calls = calls
         self._namespace = namespace
         self._agent = agent

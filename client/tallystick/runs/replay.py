@@ -27,7 +27,7 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
-from tallystick.leases.pause_gate import PauseGate
+from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
 from tallystick.runs.equal_calls import Origin, Origins
 from tallystick.runs.identity import call_name, call_parts

@@ -8,9 +8,9 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Final, cast
 
-from tallystick._blocking.caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick._inspection.stacks import calling_line
 from tallystick._model.json import JSON
+from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking

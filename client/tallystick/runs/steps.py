@@ -18,7 +18,8 @@ from tallystick._model import convert
 from tallystick._model.json import JSON, JSONLike, check_text, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Operation
 from tallystick._model.pickled import reads_older_pickles
-from tallystick._rpc.calls import Calls, Method
+from tallystick._rpc.calls import Method
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Invalid, NotFound, Reason, Refused, TallystickError, Unavailable
 from tallystick.leases.write_epoch import WriteEpoch
 from tallystick.payloads.payloads import Payloads
@@ -97,7 +98,6 @@ class Steps:
         self._writer = writer
         self._calls, self._ref = writer.calls, writer.ref
         self._consistency = consistency
-        self._loaded: dict[str, bytes] = {}  # only results of completed steps, since they never change
         payloads = Payloads(writer.calls, namespace=writer.ref.namespace, actor=writer.actor, consistency=consistency)
         self.results = LargeResults(payloads, writer.calls.guard)
         self.changes = StepChanges(writer, self.results, migrate)
@@ -252,12 +252,12 @@ class Steps:
             prefix: only steps whose names begin with it. Results that were loaded before are discarded.
         """
         try:
-            self._loaded = await self._load_completed(prefix, timeout_s)
+            self._writer.loaded = await self._load_completed(prefix, timeout_s)
         except NotFound as error:
             if error.reason is not Reason.AGENT_NOT_FOUND:
                 raise
-            self._loaded = {}
-        return len(self._loaded)
+            self._writer.loaded = {}
+        return len(self._writer.loaded)
 
     async def first_completed(self, prefix: str, *, timeout_s: float | None = None) -> str:
         """Return the first name of a completed step, in the order of names, that begins with `prefix`; "" if none."""
@@ -274,7 +274,7 @@ class Steps:
 
     def loaded(self, name: str) -> bytes | None:
         """Return the loaded result of a completed step as JSON text, or None. A large one is a reference."""
-        return self._loaded.get(name)
+        return self._writer.loaded.get(name)
 
     async def whole(self, text: bytes, *, timeout_s: float | None = None) -> bytes:
         """Return the complete result, as JSON text, for a loaded one.
@@ -291,12 +291,8 @@ class Steps:
 
     def forget(self) -> None:
         """Discard the loaded results, for example after the agent was deleted."""
-        self._loaded = {}
+        self._writer.loaded = {}
         self.kept_state.forget()
-
-    def _use_loaded(self, results: dict[str, bytes]) -> None:
-        """Do the same as `load`, with results that came with the lease."""
-        self._loaded = results
 
     async def _load_result(self, step: Step, timeout_s: float | None) -> Step:
         text = await self.results.load(step.result_json, timeout_s)
@@ -414,27 +410,28 @@ class StepExtras:
 
 
 class StepRequests:
-    """Sends the writes of one agent's steps and turns."""
+    """Sends the writes of one agent's steps and turns. It has all that a run needs beyond the public `Agent`."""
 
-    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, fence: WriteEpoch, actor: str) -> None:
+    def __init__(self, calls: ClientCalls, ref: common_pb2.AgentRef, fence: WriteEpoch, actor: str) -> None:
         self.calls = calls
         self.ref = ref
         self.actor = actor
+        self.loaded: dict[str, bytes] = {}  # only results of completed steps, since they never change
         self.kept_state = KeptState()
-        self._fence = fence
+        self.fence = fence
         self._last_entry: tuple[int, int] | None = None
         """The seq of the newest known entry, and the number of writes that the `Agent` object had sent by then."""
 
     def saw_end_of_log(self, seq: int) -> None:
         """Record where the log ends now."""
-        self._last_entry = (seq, self._fence.sent_writes)
+        self._last_entry = (seq, self.fence.sent_writes)
 
     def likely_seq(self) -> int | None:
         """Return where the log probably ends; None if that is not known, as after an append."""
-        if self._last_entry is None or self._fence.undecided_writes:
+        if self._last_entry is None or self.fence.undecided_writes:
             return None
         seq, sent_writes = self._last_entry
-        return seq if sent_writes == self._fence.sent_writes else None
+        return seq if sent_writes == self.fence.sent_writes else None
 
     @contextmanager
     def adding(self, name: str, extras: StepExtras) -> Iterator[None]:
@@ -462,10 +459,10 @@ class StepRequests:
         """
         request.agent.CopyFrom(self.ref)
         request.idempotency_key = self.calls.key(idempotency_key)
-        request.epoch, request.actor = self._fence.epoch, self.actor
+        request.epoch, request.actor = self.fence.epoch, self.actor
         if (extras := _EXTRAS.get()) is not None and extras[:2] == (self, getattr(request, "name", "")):
             extras[2].add_to(request)
-        observing, log = self.calls.observing, (self.ref.agent, self.ref.branch or MAIN)
+        observing, log = self.calls.trackers.current(), (self.ref.agent, self.ref.branch or MAIN)
         news = observing.news(*log)
         if news is not None:
             request.observed.CopyFrom(news.message)
@@ -476,10 +473,10 @@ class StepRequests:
             sending = self.calls.write(method, request, key=key, timeout_s=timeout_s)
             return sending if begins else self.calls.background.complete(sending, self.ref.agent)
 
-        kept_seq, sent_writes = self.kept_state.seq, self._fence.sent_writes + 1
+        kept_seq, sent_writes = self.kept_state.seq, self.fence.sent_writes + 1
         has_call = isinstance(request, step_pb2.BeginStepRequest) and bool(request.call)
         try:
-            answer = await self._fence.send(request, send)
+            answer = await self.fence.send(request, send)
         except Conflict as error:
             if has_call and error.reason is Reason.SEQ_CONFLICT:
                 raise LogHasMovedError(error.message) from None

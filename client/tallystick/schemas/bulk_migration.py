@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tallystick._model.log import MAIN, Consistency
-from tallystick._rpc.calls import Calls
-from tallystick.branches import Branches
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import NotFound, Refused, TallystickError
+from tallystick.history.branches import Branches
 from tallystick.schemas.migration_results import (
     FAILURES,
     MigrationFailure,
@@ -77,7 +77,7 @@ class BulkMigration:
 
     def __init__(
         self,
-        calls: Calls,
+        calls: ClientCalls,
         *,
         namespace: str,
         actor: str,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._model.schemas import Compatibility, Schema, SubjectKind
-from tallystick._rpc.calls import Calls
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Reason
 from tallystick.schemas.registry import Schemas
 from tallystick.schemas.version_cache import has_no_state
@@ -21,7 +21,7 @@ class StateSchemas:
     versions: tuple[Schema, ...]
 
     @classmethod
-    async def load(cls, calls: Calls, namespace: str, timeout_s: float | None) -> StateSchemas:
+    async def load(cls, calls: ClientCalls, namespace: str, timeout_s: float | None) -> StateSchemas:
         """Read them from the cluster."""
         schemas = Schemas(calls, namespace=namespace, actor="", consistency=Consistency.LINEARIZABLE)
         found = [schema async for schema in schemas.list(timeout_s=timeout_s)]
@@ -47,7 +47,7 @@ class StateSchemas:
 
 
 async def check_comparable(
-    calls: Calls, ref: common_pb2.AgentRef, states: Iterable[Snapshot], timeout_s: float | None
+    calls: ClientCalls, ref: common_pb2.AgentRef, states: Iterable[Snapshot], timeout_s: float | None
 ) -> None:
     """Check that states of an agent can be compared and merged, although some may have an older schema version.
 

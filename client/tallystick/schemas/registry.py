@@ -17,8 +17,8 @@ from tallystick._model.schemas import (
     schema_of,
     subject_message,
 )
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Denied, Invalid, NotFound, Unavailable, Undecided
 from tallystick.history.diff import same
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, pin_in, pinned_key
@@ -46,7 +46,7 @@ class Schemas:
     KIND`, or a `Subject`.
     """
 
-    def __init__(self, calls: Calls, *, namespace: str, actor: str, consistency: Consistency) -> None:
+    def __init__(self, calls: ClientCalls, *, namespace: str, actor: str, consistency: Consistency) -> None:
         self._calls = calls
         self._namespace = namespace
         self._actor = actor

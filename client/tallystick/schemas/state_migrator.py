@@ -17,7 +17,7 @@ from tallystick._model import convert
 from tallystick._model.json import decode, encode
 from tallystick._model.log import MAIN, Consistency, Mutation, Snapshot
 from tallystick._model.schemas import CAUSE, subject_message
-from tallystick._rpc.calls import Calls
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Invalid, NotFound, Reason
 from tallystick.history.diff import digest, same
 from tallystick.history.diff_operations import noop_operation
@@ -36,7 +36,7 @@ _UNWRITTEN: Final = digest({})
 class StateMigrator:
     """Migrates the state of one log. `epoch` is that of the lease for its writes; 0: none."""
 
-    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, *, actor: str, epoch: int) -> None:
+    def __init__(self, calls: ClientCalls, ref: common_pb2.AgentRef, *, actor: str, epoch: int) -> None:
         self._calls = calls
         self._ref = ref
         self._actor = actor

@@ -16,15 +16,16 @@ from tallystick.secrets.subject_keys import SubjectKeys
 
 if TYPE_CHECKING:
     from tallystick._rpc.calls import Calls
+    from tallystick.secrets.guard import Guard
 
 
 class Secrets:
     """Resolves references to secrets from the sources in `connect(secrets=...)`. Created by `Client.secrets`."""
 
-    def __init__(self, calls: Calls, entries: Sequence[SecretSource | SubjectKeys]) -> None:
+    def __init__(self, calls: Calls, entries: Sequence[SecretSource | SubjectKeys], guard: Guard | None = None) -> None:
         self._calls = calls
         self._entries = entries
-        guard = calls.guard
+        self._guard = guard
         self._fetcher = guard.fetcher if guard else Fetcher((), Redaction(kinds=False), calls.runtime.clock)
 
     async def resolve(self, value: JSONLike | Secret, *, refresh: bool = False, timeout_s: float | None = None) -> Any:
@@ -62,7 +63,7 @@ class Secrets:
         Example:
             report = await client.payloads.put(await client.secrets.redact(output))
         """
-        guard = self._calls.guard
+        guard = self._guard
         return value if guard is None else guard.redaction.value(value, keep_types=True)
 
     async def seal(self, value: JSONLike, *, subject: str, timeout_s: float | None = None) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """Keep secrets out of all that a client writes. A client without `secrets=` and `redact=` has no guard.
 
-Mutations pass through `mutations` (`Calls.outgoing`), and all other writes through `request` (`Calls.write`).
+Mutations pass through `mutations` (`ClientCalls.outgoing`), and all other writes through `request` (`Calls.write`).
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from tallystick._cluster.listings import list_agents
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import Consistency
 from tallystick._model.owned_names import owner_of, prefix_of_questions
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import TallystickError
 from tallystick.v1 import team_pb2
 
@@ -19,7 +19,7 @@ _LISTED_SINGLY: Final = 4
 """Up to this number of agents, the questions of each are listed. For more, those of the namespace are listed once."""
 
 
-async def delete_team(calls: Calls, request: team_pb2.DeleteTeamRequest, timeout_s: float | None) -> int:
+async def delete_team(calls: ClientCalls, request: team_pb2.DeleteTeamRequest, timeout_s: float | None) -> int:
     """Delete the agents of a request, one batch after the other, and return their number.
 
     It ends even while agents are created, since each batch begins after the last name of the previous one.
@@ -39,7 +39,7 @@ async def delete_team(calls: Calls, request: team_pb2.DeleteTeamRequest, timeout
 
 
 async def forget_deleted(
-    calls: Calls, namespace: str, names: Sequence[str], actor: str, timeout_s: float | None
+    calls: ClientCalls, namespace: str, names: Sequence[str], actor: str, timeout_s: float | None
 ) -> None:
     """Drop what the client knows of deleted agents, and withdraw their questions."""
     for name in names:
@@ -54,7 +54,7 @@ async def forget_deleted(
             await delete_team(calls, request, timeout_s)
 
 
-async def _with_questions(calls: Calls, namespace: str, prefixes: set[str], timeout_s: float | None) -> list[str]:
+async def _with_questions(calls: ClientCalls, namespace: str, prefixes: set[str], timeout_s: float | None) -> list[str]:
     """Return those of the agents' prefixes of questions that have a question."""
     found: set[str] = set()
     for listed in sorted(prefixes) if len(prefixes) <= _LISTED_SINGLY else [QUESTIONS]:

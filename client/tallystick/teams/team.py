@@ -28,10 +28,10 @@ from tallystick._model.log import (
     SeqRange,
 )
 from tallystick._model.owned_names import owner_of
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.repeating import if_undecided
-from tallystick.branches import fork_team
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid, NotFound, Reason, Refused
+from tallystick.history.branches import fork_team
 from tallystick.history.earlier_attempt import WITH_PINNED_KEY, KeyedWrite, pin_in, pinned_key
 from tallystick.schemas.compatible_versions import StateSchemas
 from tallystick.schemas.state_migrator import StateMigrator
@@ -50,7 +50,7 @@ class Team:
     """
 
     def __init__(
-        self, calls: Calls, *, namespace: str, prefix: str, branch: str, actor: str, consistency: Consistency
+        self, calls: ClientCalls, *, namespace: str, prefix: str, branch: str, actor: str, consistency: Consistency
     ) -> None:
         self._calls = calls
         self._namespace = namespace

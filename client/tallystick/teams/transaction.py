@@ -13,8 +13,8 @@ from tallystick._model import convert
 from tallystick._model.json import JSONLike, check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._shared.calls import ClientCalls
 from tallystick.causality.read_tracker import REQUEST_BYTES, NewReads
 from tallystick.errors import Invalid, Refused
 from tallystick.schemas.state_migrator import StateMigrator
@@ -121,7 +121,9 @@ class TransactionPart:
             )
         return new if earlier is None else earlier
 
-    async def make_ready(self, calls: Calls, actor: str, timeout_s: float | None, *, may_be_decided: bool) -> None:
+    async def make_ready(
+        self, calls: ClientCalls, actor: str, timeout_s: float | None, *, may_be_decided: bool
+    ) -> None:
         """Migrate the agent's state to this program's schema version, and add that version to the mutations.
 
         Raises:
@@ -156,7 +158,7 @@ class TeamTransaction:
     """
 
     def __init__(
-        self, calls: Calls, *, namespace: str, actor: str, idempotency_key: str | None, timeout_s: float | None
+        self, calls: ClientCalls, *, namespace: str, actor: str, idempotency_key: str | None, timeout_s: float | None
     ) -> None:
         self._calls = calls
         self._request = team_pb2.TransactRequest(

@@ -21,6 +21,7 @@ import grpc
 from tallystick._model.listings import PAUSES
 from tallystick._rpc.calls import AttemptError
 from tallystick._rpc.retry import Failure
+from tallystick._shared.calls import calls_of
 from tallystick.errors import Unavailable
 from tallystick.v1 import context_pb2, lease_pb2, state_pb2
 
@@ -61,7 +62,7 @@ class FailNext:
         if place == _CLIENTS:
             ends.append(_CLIENTS)
         requests = _Requests(self, tuple(ends))
-        client._calls.endpoints.intercept(lambda channel: cast("grpc.aio.Channel", _Channel(channel, requests)))  # noqa: SLF001
+        calls_of(client).endpoints.intercept(lambda channel: cast("grpc.aio.Channel", _Channel(channel, requests)))
 
     def set(self, count: int = 1, *, client: str = _CLIENTS, after_effect: bool = False) -> str:
         """Make the next requests fail, in place of those that are left for this name; return a text for the timeline.

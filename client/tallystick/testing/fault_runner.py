@@ -93,7 +93,7 @@ class FaultBlock:
     def __init__(self, cluster: LocalCluster | SyncLocalCluster | SimCluster, plan: Sequence[Fault]) -> None:
         if len(plan) > FAULTS_MAX:
             raise ValueError(f"a block has at most {FAULTS_MAX} faults, not {len(plan)}")
-        self._blocking = cluster if isinstance(cluster, SyncLocalCluster) else None
+        self._run_blocking = cluster._run if isinstance(cluster, SyncLocalCluster) else None  # noqa: SLF001
         inner = cluster._inner if isinstance(cluster, SyncLocalCluster) else cluster  # noqa: SLF001
         _check_plan(inner, plan)
         self.plan = list(plan)
@@ -106,7 +106,7 @@ class FaultBlock:
         return list(self._runner.begun)
 
     async def __aenter__(self) -> Self:
-        if self._blocking is not None:
+        if self._run_blocking is not None:
             raise TypeError("a SyncLocalCluster blocks: write `with faults(...)`")
         await self._start()
         return self
@@ -118,16 +118,16 @@ class FaultBlock:
             await self._finish(error)
 
     def __enter__(self) -> Self:
-        if self._blocking is None:
+        if self._run_blocking is None:
             raise TypeError("this cluster needs an event loop: write `async with faults(...)`")
-        self._blocking._run(self._start())  # noqa: SLF001
+        self._run_blocking(self._start())
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._blocking is not None:
-            self._blocking._run(self._finish(error))  # noqa: SLF001
+        if self._run_blocking is not None:
+            self._run_blocking(self._finish(error))
 
     async def _start(self) -> None:
         if self._was_entered:

@@ -10,15 +10,14 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, overload
 
+from tallystick._blocking.portal import unwrapped
 from tallystick._client import Client
-from tallystick._cluster.members import Members
 from tallystick._model import convert
 from tallystick._model.listings import PAUSES
 from tallystick._model.log import Mutation
-from tallystick._rpc.calls import AnswerT, Calls, Method, RequestT
+from tallystick._rpc.calls import AnswerT, Method, RequestT
 from tallystick._rpc.retry import Failure, Retry
-from tallystick.contexts.registry import Contexts
-from tallystick.contexts.writer_ids import WriterIdClient
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import (
     Conflict,
     NoLeader,
@@ -29,14 +28,9 @@ from tallystick.errors import (
     Unavailable,
     Undecided,
 )
-from tallystick.leases.renewals import Renewals
-from tallystick.payloads.payloads import Payloads
-from tallystick.runs.questions import Questions
-from tallystick.secrets.client_secrets import Secrets
 from tallystick.sync import SyncClient
 from tallystick.testing.recorded_client import record_copy
 from tallystick.v1 import common_pb2, lease_pb2, state_pb2, team_pb2
-from tallystick.workflows.store import WorkflowStore
 
 DEFAULT_RATE: Final = 0.1
 
@@ -48,7 +42,7 @@ _INJECTED_KEPT: Final = 10_000
 _NEVER: Final = frozenset({"RenewLeases", "Status"})
 _MARK: Final = "(injected by flaky)"
 
-_Cause: TypeAlias = Callable[[Calls], AbstractAsyncContextManager[bool]]
+_Cause: TypeAlias = Callable[[ClientCalls], AbstractAsyncContextManager[bool]]
 """Returns a block in which the store refuses the request. Its value is False if the second writer was refused."""
 
 _OTHER_WRITER: Final = "flaky"
@@ -116,16 +110,9 @@ class FlakyClient(Client):
 
     def __init__(self, client: Client, seed: int, rate: float, errors: tuple[type[TallystickError], ...]) -> None:
         vars(self).update(vars(client))
-        self._calls = self._flaky = calls = _FlakyCalls(self._calls, seed, rate, errors)
-        namespace, actor, consistency = self._namespace, self._actor, self._consistency
-        self._secrets = Secrets(calls, self._secrets._entries)  # noqa: SLF001
-        self._members = Members(calls)
-        self._payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=consistency)
-        self._contexts = Contexts(calls, namespace=namespace, actor=actor, consistency=consistency)
-        self._questions = Questions(calls, namespace, self.agent)
-        self._writers = WriterIdClient(calls, namespace=namespace, actor=actor)
-        self._workflows = WorkflowStore(calls, namespace, actor)
-        calls.client = self
+        vars(self).pop("_writers", None)
+        self._flaky = _FlakyCalls(self._calls, seed, rate, errors)
+        self._use(self._flaky, self._calls.leases.holders)
         record_copy(self, other_writers=Conflict in errors)
 
     @property
@@ -142,8 +129,9 @@ class SyncFlakyClient(SyncClient):
     """A `SyncClient` whose calls sometimes fail. Created by `flaky`."""
 
     def __init__(self, client: SyncClient, seed: int, rate: float, errors: tuple[type[TallystickError], ...]) -> None:
-        self._flaky = FlakyClient(client._inner, seed, rate, errors)  # noqa: SLF001
-        super().__init__(client._portal, self._flaky)  # noqa: SLF001
+        portal, inner = unwrapped(client)
+        self._flaky = FlakyClient(inner, seed, rate, errors)
+        super().__init__(portal, self._flaky)
 
     @property
     def injected(self) -> list[Injected]:
@@ -177,7 +165,7 @@ class Injected:
         return f"<{self.call} {self.agent!r}: {type(self.error).__name__} [{self.error.reason}], {effect}>"
 
 
-class _FlakyCalls(Calls):
+class _FlakyCalls(ClientCalls):
     """Sends through the calls of another client, and shares their connections, session and caches.
 
     - An error is raised where the client gives up its retries, so the agent sees it.
@@ -185,7 +173,7 @@ class _FlakyCalls(Calls):
       speed of the machine does not change the errors of a seed.
     """
 
-    def __init__(self, real: Calls, seed: int, rate: float, errors: tuple[type[TallystickError], ...]) -> None:
+    def __init__(self, real: ClientCalls, seed: int, rate: float, errors: tuple[type[TallystickError], ...]) -> None:
         self._real = real
         self._seed = seed
         self._rate = rate
@@ -195,7 +183,6 @@ class _FlakyCalls(Calls):
         self._spared: deque[str] = deque(maxlen=_INJECTED_KEPT)
         """Keys of requests that are not refused again: the store answers a repeated write, and a wait has to end."""
         self.injected: deque[Injected] = deque(maxlen=_INJECTED_KEPT)
-        self.renewals = Renewals(self)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._real, name)
@@ -325,7 +312,7 @@ def _parts(request: object) -> list[Any]:
 
 
 @asynccontextmanager
-async def _appending_first(calls: Calls, *, ref: common_pb2.AgentRef, seq: int) -> AsyncGenerator[bool]:
+async def _appending_first(calls: ClientCalls, *, ref: common_pb2.AgentRef, seq: int) -> AsyncGenerator[bool]:
     """Append an event, which moves the end of the log and leaves the state as it is."""
     key = calls.key(None)
     request = state_pb2.AppendRequest(agent=ref, idempotency_key=key, expected_seq=seq, actor=_OTHER_WRITER)
@@ -334,7 +321,7 @@ async def _appending_first(calls: Calls, *, ref: common_pb2.AgentRef, seq: int) 
 
 
 @asynccontextmanager
-async def _taking_over(calls: Calls, *, ref: common_pb2.AgentRef, epoch: int) -> AsyncGenerator[bool]:
+async def _taking_over(calls: ClientCalls, *, ref: common_pb2.AgentRef, epoch: int) -> AsyncGenerator[bool]:
     """End the lease of this epoch, and hold the next one."""
     release = lease_pb2.ReleaseLeaseRequest(agent=ref, epoch=epoch, actor=_OTHER_WRITER)
     released = await _write(calls, lambda node: node.leases.ReleaseLease, release)
@@ -346,10 +333,12 @@ async def _taking_over(calls: Calls, *, ref: common_pb2.AgentRef, epoch: int) ->
 
 
 @asynccontextmanager
-async def _holding_lease(calls: Calls, *, ref: common_pb2.AgentRef, seen_epoch: int) -> AsyncGenerator[bool]:
+async def _holding_lease(calls: ClientCalls, *, ref: common_pb2.AgentRef, seen_epoch: int) -> AsyncGenerator[bool]:
     """Hold the lease during the block, if it is free."""
-    if calls.holders is not None:  # else the client of a folder takes the holder for dead, and hides the conflict
-        calls.holders.add(_OTHER_WRITER)
+    if (
+        calls.leases.holders is not None
+    ):  # else the client of a folder takes the holder for dead, and hides the conflict
+        calls.leases.holders.add(_OTHER_WRITER)
     request = lease_pb2.AcquireLeaseRequest(
         agent=ref, holder=_OTHER_WRITER, ttl_ms=_OTHER_LEASE_MS, actor=_OTHER_WRITER, seen_epoch=seen_epoch
     )
@@ -363,7 +352,7 @@ async def _holding_lease(calls: Calls, *, ref: common_pb2.AgentRef, seen_epoch: 
                 await _write(calls, lambda node: node.leases.ReleaseLease, release)
 
 
-async def _write(calls: Calls, method: Callable[[Any], Any], request: object) -> Any:
+async def _write(calls: ClientCalls, method: Callable[[Any], Any], request: object) -> Any:
     """Return the answer to a write of the second writer, or None if it was refused.
 
     Raises:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final, cast
 
 from tallystick._model.log import MAIN, Appended, Snapshot
+from tallystick._shared.calls import calls_of
 from tallystick.agents.agent import Agent
 from tallystick.causality.read_tracker import caller_thread
 from tallystick.errors import Refused, Unavailable, Undecided
@@ -117,7 +118,7 @@ class HistoryRecorder:
         self, work: Awaitable[Appended], agent: Agent, count: int, kwargs: Mapping[str, object]
     ) -> object:
         __tracebackhide__ = True
-        if agent._calls.versions.known.of_agent(agent.name) is not None:  # noqa: SLF001
+        if calls_of(agent.client).versions.known.of_agent(agent.name) is not None:
             self._changed(agent.name, OTHER_WRITES)  # it may migrate the state first
         key, process, given = _key(agent), self._process(), str(kwargs.get("idempotency_key") or "")
         argument: JSON = {"mutations": count, "expected_seq": cast("JSON", kwargs.get("expected_seq"))}

@@ -93,7 +93,7 @@ def _on_alarm(handler: Callable[[int, FrameType | None], object], number: int, f
     try:
         handler(number, frame)
     except pytest.fail.Exception as failure:
-        from tallystick._blocking.caller_thread import running_loop  # a run of pytest may not need asyncio
+        from tallystick._util.caller_thread import running_loop  # a run of pytest may not need asyncio
 
         loop = running_loop()
         if loop is None or not type(loop).__module__.startswith("tallystick_node.sim"):

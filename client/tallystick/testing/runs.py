@@ -15,11 +15,11 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
-from tallystick._blocking.caller_thread import Submit
 from tallystick._blocking.portal import Portal
 from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await
-from tallystick.leases.pause_gate import PauseGate
+from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
 from tallystick.runs.log import Change, Effect, StoredStep

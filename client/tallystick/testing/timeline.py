@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from tallystick._inspection.waiting_places import waiting_places
+from tallystick._shared.calls import calls_of
 from tallystick.testing.call_log import CallLog, printable
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ class Timeline:
             self._faults.clear()
             self._methods.clear()
             self._fault_count = 0
-            in_use = {name for client, name in self._clients.items() if not client._calls.closed}  # noqa: SLF001
+            in_use = {name for client, name in self._clients.items() if not calls_of(client).closed}
             self._names = Counter({name: self._names[name] for name in in_use | self._names_in_histories})
         self._calls.forget_ended()
 

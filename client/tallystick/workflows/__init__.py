@@ -1,7 +1,7 @@
 """Workflows: runs that the store knows, so that workers restart, wake and cancel them.
 
 `decorator.py` names a function, `store.py` starts runs and sends messages, and `handle.py` follows one run. `worker.py`
-claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, the agent of `workflow_agent.py`, and:
+claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, `agents/workflow_agent.py`, and:
 
     code.py            runs the function, and asks `tallystick._inspection` what its tasks do
     control.py         adds the last three parts to the path of a call, which is in `runs/replay.py`

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
-from tallystick._rpc.calls import Calls
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Reason, Refused, TallystickError
-from tallystick.leases.pause_gate import PauseGate
+from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import NOTE
 from tallystick.runs.log import AgentLog
@@ -45,8 +45,7 @@ from tallystick.workflows.values import Suspended, steps_name
 from tallystick.workflows.waits import Waits
 
 if TYPE_CHECKING:
-    from tallystick._blocking.caller_thread import Submit
-    from tallystick.agents.agent import Agent
+    from tallystick._util.caller_thread import Submit
     from tallystick.leases.lease import ClaimedLease
     from tallystick.runs.agent_step import Effect
     from tallystick.workflows.decorator import Workflow
@@ -65,7 +64,7 @@ logger = logging.getLogger(__name__)
 class Blocking(NamedTuple):
     """What a worker of the blocking client needs: the blocking form of an agent, and the way to its event loop."""
 
-    agent: Callable[[Agent], object]
+    agent: Callable[[Any], object]
     submit: Submit[JSON]
 
 
@@ -74,7 +73,7 @@ class Execution:
 
     Args:
         stored: the run as the claim returned it.
-        agent: the object that the function gets. Its writes carry the epoch of `lease`.
+        log: has the agent that the function gets. Its writes carry the epoch of `lease`.
         blocking: set if the function is a plain one, which then gets a thread.
         on_change: called when `needs_worker` has become false.
     """
@@ -83,12 +82,13 @@ class Execution:
         self,
         stored: workflow_pb2.RunInfo,
         workflow: Workflow[Any],
-        agent: Agent,
+        log: AgentLog,
         lease: ClaimedLease,
         writer: OutputWriter,
         blocking: Blocking | None,
         on_change: Callable[[], None],
     ) -> None:
+        agent = log.agent
         self.store: Final = writer.store
         self.id: Final = stored.id
         self.number: Final = stored.number
@@ -96,8 +96,8 @@ class Execution:
         self.gate: Final = PauseGate()
         self.is_strict: Final = workflow.strict
         self.is_end_stored = False
-        self._calls: Calls = self.store.calls
-        self._agent_log = AgentLog(agent)
+        self._calls: ClientCalls = self.store.calls
+        self._agent_log = log
         self._people = Questions(self._calls, agent.namespace, agent.client.agent)
         self._stored, self._workflow, self._agent, self._lease = stored, workflow, agent, lease
         self._blocking = blocking

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tallystick.errors import Invalid, QuotaExceeded, Reason, TallystickError
-from tallystick.runs.deferred import DeferredBegin
+from tallystick.runs.log import DeferredBegin
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from tallystick._model.json import JSON, JSONLike, check_text
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AnswerT, AttemptError, Calls, RequestT
+from tallystick._rpc.calls import AnswerT, AttemptError, RequestT
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.retry import Retry
 from tallystick._rpc.watch import read_watch
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.large_results import LargeResults
@@ -49,7 +50,7 @@ class WorkflowStore:
         has_secrets: False for a store that only reads values, and leaves the references to secrets in them.
     """
 
-    def __init__(self, calls: Calls, namespace: str, actor: str, *, has_secrets: bool = True) -> None:
+    def __init__(self, calls: ClientCalls, namespace: str, actor: str, *, has_secrets: bool = True) -> None:
         self.calls: Final = calls
         self.namespace: Final = namespace
         self.actor: Final = actor

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from types import TracebackType
@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from tallystick._inspection import assumptions
 from tallystick._model.json import JSON, check_text
-from tallystick._model.log import Consistency
 from tallystick._rpc.older_nodes import needs_upgrade
 from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
 from tallystick.errors import Invalid, Refused, TallystickError
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.lease import holder_name
+from tallystick.runs.log import AgentLog
 from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.run import recorded
 from tallystick.runs.scope import outside_runs
@@ -31,7 +31,6 @@ from tallystick.workflows.output import OutputWriter
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import RunStatus
 from tallystick.workflows.waits import poll_prefix, unanswered
-from tallystick.workflows.workflow_agent import WorkflowAgent
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryUnaryMultiCallable
@@ -60,6 +59,7 @@ class Worker:
     def __init__(
         self,
         store: WorkflowStore,
+        open_log: Callable[[WorkflowStore, str], AgentLog],
         workflows: Sequence[Workflow[Any]],
         *,
         concurrency: int,
@@ -72,6 +72,7 @@ class Worker:
         _check(workflows, concurrency, ttl_s, grace_s, is_blocking=blocking is not None)
         check_text(prefix=prefix)
         self._store, self._calls = store, store.calls
+        self._open_log = open_log
         self._workflows = {each.name: each for each in workflows}
         self._concurrency, self._ttl_s, self._grace_s, self._blocking = concurrency, ttl_s, grace_s, blocking
         holder = holder_name(store.actor or "worker", self._calls.runtime.new_key())
@@ -153,7 +154,7 @@ class Worker:
             return min(done, key=tasks.index).result()
 
     async def _serve(self) -> None:
-        holders, writer = self._calls.holders, OutputWriter(self._store)
+        holders, writer = self._calls.leases.holders, OutputWriter(self._store)
         if holders is not None:
             holders.add(self.holder)
         try:
@@ -191,7 +192,7 @@ class Worker:
             logger.error("%r has stopped, because other code cancelled its task; start a new worker", self)
 
     async def _watch(self) -> None:
-        request = workflow_pb2.WatchWorkRequest(work=self._work, wants_holders=self._calls.holders is not None)
+        request = workflow_pb2.WatchWorkRequest(work=self._work, wants_holders=self._calls.leases.holders is not None)
         was_paused = False
         async with aclosing(
             self._store.follow(lambda stub: stub.WatchWork, request, workflow_pb2.WatchWorkResponse)
@@ -257,14 +258,13 @@ class Worker:
 
     def _begin(self, run: workflow_pb2.RunInfo, sent_s: float, writer: OutputWriter) -> None:
         calls, store, ref = self._calls, self._store, self._store.ref(run.agent)
-        agent = _agent(store, run.agent)
-        fence = agent._fence  # noqa: SLF001 - no part of the public class
-        lease = ClaimedLease(calls, ref, fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
-        execution = Execution(run, self._workflows[run.workflow], agent, lease, writer, self._blocking, self._news.set)
+        log = self._open_log(store, run.agent)
+        lease = ClaimedLease(calls.leases, ref, log.fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
+        execution = Execution(run, self._workflows[run.workflow], log, lease, writer, self._blocking, self._news.set)
         if run.number in self._cancelled:  # That news was faster than the claim's answer.
             execution.cancel()
         task = asyncio.create_task(
-            self._execute(execution, lease, PauseGrants(PauseLeases(calls, ref, store.actor), fence))
+            self._execute(execution, lease, PauseGrants(PauseLeases(calls, ref, store.actor), log.fence))
         )
         self._executions[task] = execution
         task.add_done_callback(self._on_executed)
@@ -299,7 +299,7 @@ class Worker:
 
     async def _release_dead(self) -> None:
         """In a folder, release the leases of workers that were killed, so that their runs continue at once."""
-        holders = self._calls.holders
+        holders = self._calls.leases.holders
         while holders is not None:
             await asyncio.sleep(_LOOK_FOR_DEAD_S)
             if dead := {each for each in self._other_holders if holders.is_dead(each)}:
@@ -318,14 +318,15 @@ class Worker:
 class _RunHere(RunHandle[JSON]):
     """A run in `Agent.run`. If its code has only looked for an answer, the caller doesn't wait for that either."""
 
-    _polled = ""
+    def __init__(self, store: WorkflowStore, log: AgentLog, run_id: str) -> None:
+        super().__init__(store, log.agent.name, run_id)
+        self._steps, self._polled = log.agent.steps, ""
 
     async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
             return False
-        steps = _agent(self._store, run.agent).steps
         for question in run.questions:
-            if await steps.first_completed(poll_prefix(run, question)):
+            if await self._steps.first_completed(poll_prefix(run, question)):
                 self._polled = question
         return bool(self._polled)
 
@@ -337,6 +338,7 @@ class _RunHere(RunHandle[JSON]):
 
 async def run_here(
     store: WorkflowStore,
+    open_log: Callable[[WorkflowStore, str], AgentLog],
     workflow: Workflow[Any],
     request: workflow_pb2.StartRunRequest,
     arguments: JSON,
@@ -346,7 +348,15 @@ async def run_here(
     """Start or continue a run, and execute it in this process until it has ended. See `Agent.run`."""
     agent = request.agent.agent
     worker = Worker(
-        store, [workflow], concurrency=1, prefix="", ttl_s=ttl_s, grace_s=GRACE_S, blocking=blocking, agent=agent
+        store,
+        open_log,
+        [workflow],
+        concurrency=1,
+        prefix="",
+        ttl_s=ttl_s,
+        grace_s=GRACE_S,
+        blocking=blocking,
+        agent=agent,
     )
     if (execution := current_execution()) is not None and execution.store.is_same(store):
         execution.check_other_agent(agent)
@@ -356,15 +366,9 @@ async def run_here(
         started = await store.start(request, arguments)
         if started.behind:
             logger.warning("agent %s first has to end its run %s", agent, started.behind)
-        return await worker._result_of(_RunHere(store, agent, started.id))  # noqa: SLF001 - no public method
+        return await worker._result_of(_RunHere(store, open_log(store, agent), started.id))  # noqa: SLF001 - not public
 
     return workflow.types.convert("return", await recorded("agent.run", [agent, workflow.name, arguments], run))
-
-
-def _agent(store: WorkflowStore, name: str) -> WorkflowAgent:
-    return WorkflowAgent(
-        store.calls, namespace=store.namespace, name=name, actor=store.actor, consistency=Consistency.LINEARIZABLE
-    )
 
 
 def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s: float, *, is_blocking: bool) -> None:

@@ -276,7 +276,7 @@ def test_a_stopped_worker_leaves_nothing_that_waits_for_a_stuck_step(client):
         client.agent("hanging").start(hanging)
         until_sync(lambda: happened)
     try:  # Closing the client would wait for such a task.
-        until_sync(lambda: all("Run._call" not in repr(each) for each in asyncio.all_tasks(client._portal._loop)))
+        until_sync(lambda: all("Run._call" not in repr(each) for each in asyncio.all_tasks(client._portal.loop)))
     finally:
         released.set()
     until_sync(lambda: happened == ["hanging", tallystick.Suspended])

@@ -289,7 +289,7 @@ def test_requests_that_break_a_rule() -> None:
 
 @pytest.mark.slow
 def test_branches_are_listed_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick.branches.PAGE", 2)
+    monkeypatch.setattr("tallystick.history.branches.PAGE", 2)
 
     async def scenario(client: Client, agent: Agent) -> None:
         first = await agent.fork("z")

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 import pytest
 
 from tallystick import Agent, Client, StepStatus, Unavailable, ops, supervise
-from tallystick._rpc.background import END_S
+from tallystick._rpc.cancellation import END_S
 from tallystick.testing import SimCluster
 
 TTL_S = 600.0

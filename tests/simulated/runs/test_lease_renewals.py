@@ -200,7 +200,7 @@ def test_renewals_without_a_majority_end_the_leases_in_time_and_not_before() -> 
 def test_leases_are_due_at_common_times(period_s: float) -> None:
     async def scenario(cluster: SimCluster) -> None:
         async with cluster.connect() as client:
-            times = client._calls.renewals
+            times = client._calls.leases.renewals
             renewed_s = [1e6 + period_s * number / 97 for number in range(500)]
             due_s = [times.next_time_s(each, period_s) for each in renewed_s]
             waits = [(due - renewed) / period_s for due, renewed in zip(due_s, renewed_s, strict=True)]

@@ -219,7 +219,7 @@ async def test_no_step_runs_under_a_lease_that_has_run_out(cluster, client, monk
 async def test_a_result_that_a_delayed_write_has_stored_wins(cluster, client):
     @tallystick.step
     async def overtaken():
-        (name,) = tallystick.runs.scope.CURRENT.get().run.replay.log._deferred.unstored
+        (name,) = tallystick.runs.scope.CURRENT.get().run.replay.log._unstored
         await agent.steps.begin(name)
         await agent.steps.complete(name, 1, "first")
         return "second"
@@ -338,7 +338,7 @@ async def test_steps_keep_a_short_preview_without_secrets_if_the_client_asks(clu
             raise asyncio.CancelledError
         return await note('a "result": é'), len(happened)
 
-    client._previews = has_previews
+    client._calls.has_previews = has_previews
     with suppress(asyncio.CancelledError):
         await client.agent("a").run(work)
     steps = sorted([step async for step in client.agent("a").steps.list(results=True)], key=lambda step: step.begun_seq)

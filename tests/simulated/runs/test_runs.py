@@ -493,14 +493,14 @@ def test_a_run_loads_only_its_own_results() -> None:
         world.kills = {"resumed"}
 
         async def two(agent: Agent) -> int:
-            loaded = len(agent.steps._loaded)
+            loaded = len(agent._step_requests.loaded)
             await steps.draft("first")
             await steps.draft("resumed")
             return loaded
 
         await killed(agent.run(two))
         assert await agent.run(two) == 1
-        assert not agent.steps._loaded
+        assert not agent._step_requests.loaded
         assert await agent.steps.load(prefix="copy-1") == 11
         assert await agent.step("copy-1", pytest.fail) == 1
         assert await agent.steps.load(prefix="copy-30") == 0

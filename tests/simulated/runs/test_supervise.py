@@ -333,7 +333,7 @@ def test_who_lost_the_lease_is_done_when_another_is() -> None:
 
 @pytest.mark.slow
 def test_who_pauses_between_two_attempts_learns_that_the_agent_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tallystick.agents.supervisor._TURN_S", 1.0)
+    monkeypatch.setattr("tallystick.agents.supervisor._LEASE_WAIT_S", 1.0)
 
     async def scenario(cluster: SimCluster) -> None:
         program = Reporter()

@@ -1,7 +1,7 @@
 """A method of `Agent` that nobody has thought about would be repeated by every replay of a workflow."""
 
 from tallystick import Agent
-from tallystick.workflows.workflow_agent import WorkflowAgent
+from tallystick.agents.workflow_agent import WorkflowAgent
 
 RECORD_THEMSELVES = {"ask", "now", "random_id", "receive", "run", "schedule", "send", "sleep", "start", "unschedule"}
 CALL_WRAPPED_METHODS = {"get_state", "history", "rehydrate", "rehydrate_as"}

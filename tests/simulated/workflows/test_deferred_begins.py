@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 import tallystick
-from tallystick.runs import deferred
 from tests.simulated.runs.test_one_commit import requests_of
 from tests.simulated.workflows.harness import happened, has_happened, killed_afterwards, note, output_of, simulated
 
@@ -46,7 +45,7 @@ async def speech(_agent):
 
 @simulated()
 async def test_the_output_of_a_killed_step_is_withdrawn_however_short_it_was(cluster, client, monkeypatch):
-    monkeypatch.setattr(deferred, "BEGIN_AFTER_S", 5)
+    monkeypatch.setattr("tallystick.runs.log.BEGIN_AFTER_S", 5)
     run = await client.agent("a").start(speech)
     async with killed_afterwards(cluster, speech, ttl_s=10):
         await has_happened("hangs")

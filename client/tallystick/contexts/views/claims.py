@@ -32,7 +32,7 @@ from weakref import WeakValueDictionary
 from tallystick import ops
 from tallystick._model.json import JSON, JSONLike, pointer
 from tallystick._model.log import Appended, Consistency, Operation, Snapshot
-from tallystick._rpc.background import Background
+from tallystick._rpc.cancellation import Background
 from tallystick._rpc.repeating import AS_IT_IS, if_undecided
 from tallystick.contexts.views.values import SAFE_INT, check_text
 from tallystick.errors import Conflict, Invalid, Overloaded, Reason, StaleOwner

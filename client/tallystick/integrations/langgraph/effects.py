@@ -19,11 +19,11 @@ from langgraph.runtime import get_runtime
 from langgraph.types import Send
 from pydantic import BaseModel
 
-from tallystick._blocking.caller_thread import run_with_callbacks
 from tallystick._client import Client
 from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
 from tallystick._model.names import quote
+from tallystick._util.caller_thread import run_with_callbacks
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unavailable
 from tallystick.integrations.langgraph import reading, runs
 from tallystick.integrations.langgraph.configs import config_of

@@ -12,6 +12,7 @@ from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.binary import from_stored, to_stored
 from tallystick._model.log import Appended, Consistency, Mutation, Operation, Snapshot
+from tallystick._shared.calls import calls_of
 from tallystick.agents.agent import Agent
 from tallystick.errors import Conflict, Invalid, Reason
 from tallystick.integrations.mcp._pages import shortened
@@ -160,10 +161,10 @@ class _AgentAtSeq(Agent):
 
     def __init__(self, client: Client, given: Undo, key: str) -> None:
         super().__init__(
-            client._calls,  # noqa: SLF001
+            calls_of(client),
             namespace=client.namespace,
             name=given.agent,
-            actor=client._actor,  # noqa: SLF001
+            actor=calls_of(client).actor,
             consistency=Consistency.LINEARIZABLE,
             branch=given.branch,
         )

@@ -124,6 +124,6 @@ async def _export(
 
 
 async def _warn_if_encrypted(client: Client, file: Path) -> None:
-    if await is_cluster_encrypted(client):
+    if await is_cluster_encrypted(client.statuses):
         warning = f"The cluster is encrypted, but {file} is not: --recovery-key or --encryption-key encrypts it."
         click.echo(one_line(warning), err=True)

@@ -71,7 +71,7 @@ async def export(agent: Agent, dialog: ActionDialog) -> str:
     text(f"Downloads the retained log with its checkpoints as {name}, unsigned and without payloads.")
     muted("This command checks it without a cluster:")
     text(f"tallystick verify export {name}", mono=True).classes("ts-quote")
-    if await is_cluster_encrypted(dialog.view.client):
+    if await is_cluster_encrypted(dialog.view.client.statuses):
         text(
             f"The cluster is encrypted, but {name} is not: `tallystick agent export` with --recovery-key or "
             "--encryption-key encrypts it."

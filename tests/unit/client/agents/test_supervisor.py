@@ -12,7 +12,7 @@ from typing import cast
 import pytest
 
 from tallystick import Agent, Client, Lease, Supervisor, supervise
-from tallystick._rpc.background import Background
+from tallystick._rpc.cancellation import Background
 from tallystick._rpc.environment import SystemEnvironment
 from tallystick.agents.supervisor import AgentState, Program
 

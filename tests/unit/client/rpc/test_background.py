@@ -8,8 +8,8 @@ from collections.abc import Awaitable
 import pytest
 
 from tallystick import Conflict
-from tallystick._rpc import background
-from tallystick._rpc.background import Background
+from tallystick._rpc import cancellation
+from tallystick._rpc.cancellation import Background
 
 
 class Lock:
@@ -76,7 +76,7 @@ async def test_a_refusal_is_the_callers_and_nothing_is_given_back() -> None:
 async def test_so_many_end_in_the_background_and_the_caller_of_a_further_one_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(background, "MOST", 2)
+    monkeypatch.setattr(cancellation, "MOST", 2)
     lock, ending = Lock(), Background()
     tasks = [asyncio.create_task(ending.finish(lock.take(number), lock.give_back)) for number in range(3)]
     await asyncio.sleep(0)
@@ -92,7 +92,7 @@ async def test_so_many_end_in_the_background_and_the_caller_of_a_further_one_wai
 
 @pytest.mark.parametrize("limit", ["END_S", "CLOSE_S"])
 async def test_one_that_does_not_end_is_cut_off(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    monkeypatch.setattr(background, limit, 0.01)
+    monkeypatch.setattr(cancellation, limit, 0.01)
     was_cut = asyncio.Event()
 
     async def never() -> int:

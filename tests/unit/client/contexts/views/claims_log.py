@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from tallystick._model.json import JSON
 from tallystick._model.log import Appended, Consistency, Operation, OperationKind, Revision, Snapshot
-from tallystick._rpc.background import Background
+from tallystick._rpc.cancellation import Background
 from tallystick.contexts.views.claims import Claims
 from tallystick.errors import Conflict, Unavailable, Undecided
 

@@ -8,15 +8,17 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
 from tallystick._model.json import JSON, encode
-from tallystick._model.log import Snapshot
+from tallystick._model.log import Consistency, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
 from tallystick.runs.agent_step import Effect
 from tallystick.runs.json_conversion import from_json, to_json
+from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state
 from tallystick.workflows.execution import Execution, execution_of
+from tallystick.workflows.store import WorkflowStore
 
 _WRITES: Final = ("append", "append_many", "record", "update", "checkpoint")
 """These are recorded. Each takes an idempotency key."""
@@ -69,6 +71,14 @@ class WorkflowAgent(Agent):
         if (found := _outside_steps(self)) is None:
             return await super().step(name, effect, *args, **options)
         return await found[0].named_step(name, effect, lambda each: Agent.step(self, name, each, *args, **options))
+
+
+def workflow_log(store: WorkflowStore, name: str) -> AgentLog:
+    """Return the log for one execution of a run, with the agent that its function gets."""
+    agent = WorkflowAgent(
+        store.calls, namespace=store.namespace, name=name, actor=store.actor, consistency=Consistency.LINEARIZABLE
+    )
+    return AgentLog(agent, agent._step_requests)  # noqa: SLF001 - the workflow must not see it as an attribute
 
 
 def _outside_steps(agent: Agent) -> tuple[Execution, Scope] | None:

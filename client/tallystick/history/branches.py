@@ -12,11 +12,11 @@ from tallystick._model.fields import Fields
 from tallystick._model.json import check_text, to_unix_ms
 from tallystick._model.listings import BranchInfo
 from tallystick._model.log import Consistency, Revision
-from tallystick._rpc.calls import Calls
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import TallystickError
+from tallystick.history.agent_like import Point
 from tallystick.history.branch_point import BranchPoint, MergeBases, TakenBackMerge, find_branch_point
-from tallystick.history.history import Point
 from tallystick.v1 import branch_pb2, common_pb2, state_pb2
 
 PAGE: Final = 500
@@ -30,7 +30,7 @@ class Branches:
         actor: name of the writer.
     """
 
-    def __init__(self, calls: Calls, ref: common_pb2.AgentRef, actor: str) -> None:
+    def __init__(self, calls: ClientCalls, ref: common_pb2.AgentRef, actor: str) -> None:
         self._calls = calls
         self._ref = ref
         self._actor = actor
@@ -129,7 +129,7 @@ _merge_bases: Final = Fields()(
 
 
 async def fork_team(
-    calls: Calls, request: branch_pb2.ForkTeamRequest, revision: Revision | None, timeout_s: float | None
+    calls: ClientCalls, request: branch_pb2.ForkTeamRequest, revision: Revision | None, timeout_s: float | None
 ) -> tuple[ForkedEvent, ...]:
     """Fork several agents; see `Client.fork_team`. `request` has no revision yet."""
     at = revision if revision is not None else await _now(calls, request.namespace, timeout_s)
@@ -144,7 +144,7 @@ async def fork_team(
     return forked
 
 
-async def _now(calls: Calls, namespace: str, timeout_s: float | None) -> Revision:
+async def _now(calls: ClientCalls, namespace: str, timeout_s: float | None) -> Revision:
     """Return the current revision, read from the leader."""
     consistency = Consistency.LINEARIZABLE
     request = state_pb2.ListAgentsRequest(namespace=namespace, options=calls.session.read_options(consistency), limit=1)

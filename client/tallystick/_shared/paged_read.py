@@ -6,7 +6,8 @@ from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
 from tallystick._model.log import Consistency
-from tallystick._rpc.calls import AnswerT, Calls, Method
+from tallystick._rpc.calls import AnswerT, Method
+from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
 
@@ -22,7 +23,7 @@ RequestT = TypeVar("RequestT", bound=_Request)
 class PagedRead:
     """Sends requests with one consistency. `timeout_s` limits each of them."""
 
-    def __init__(self, calls: Calls, consistency: Consistency, timeout_s: float | None) -> None:
+    def __init__(self, calls: ClientCalls, consistency: Consistency, timeout_s: float | None) -> None:
         self.calls = calls
         self.consistency = consistency
         self._timeout_s = timeout_s

@@ -1,0 +1,1 @@
+"""What the features of one client share, on top of the transport in `_rpc`."""

@@ -1,0 +1,94 @@
+"""The transport of one client, together with the state that its features keep between calls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from tallystick._encryption.store_keys import StoreKeys
+from tallystick._model.events import (
+    BranchDeletedEvent,
+    CheckpointEvent,
+    ContextEvent,
+    DeletedEvent,
+    Event,
+    MutationEvent,
+)
+from tallystick._model.log import Mutation
+from tallystick._rpc.calls import Calls
+from tallystick._rpc.session import Session
+from tallystick._shared.keyed_locks import KeyedLocks
+from tallystick.causality.read_tracker import ReadTracker, TaskReadTrackers
+from tallystick.leases.lease import ClientLeases
+
+if TYPE_CHECKING:
+    from tallystick._client import Client
+    from tallystick.schemas.version_cache import SchemaVersionCache
+    from tallystick.secrets.guard import Guard
+
+
+class ClientCalls(Calls):
+    """`Client` sets the attributes. Code that needs none of them takes a plain `Calls`."""
+
+    client: Client
+    actor: str
+    versions: SchemaVersionCache
+    trackers: ReadTracker | TaskReadTrackers
+    leases: ClientLeases
+    has_previews: bool
+    guard: Guard | None
+    """Redacts secrets; None unless the program asked for that."""
+    store_keys: StoreKeys
+    """The keys of the client's own files."""
+    running_steps: KeyedLocks
+    """Held while a step runs, so that a second call of it waits."""
+    contexts_session: Session
+    """The newest known revisions at which contexts were created, deleted or changed in the log."""
+
+    @property
+    def observing(self) -> ReadTracker:
+        """What was read: by this client, or by the current task."""
+        return self.trackers.current()
+
+    def outgoing(self, agent: str, mutations: Sequence[Mutation]) -> Sequence[Mutation]:
+        """Return mutations as they are sent: with the schema versions of this program, and without secrets."""
+        mutations = self.versions.stamped(agent, mutations)
+        return mutations if self.guard is None else self.guard.mutations(mutations)
+
+    def redacted(self, agent: str, text: bytes, *, is_model: bool = False) -> bytes:
+        """Return the JSON text of a state as `outgoing` would store it, to compare it with a stored one."""
+        if self.guard is None:
+            return text
+        has_types = is_model or self.versions.known.of_agent(agent) is not None
+        return self.guard.redaction.json(text, keep_types=has_types)
+
+    def saw_event(self, event: Event) -> None:
+        """Count an event that a watch yields as read."""
+        super().saw_event(event)
+        if isinstance(event, ContextEvent):
+            self.contexts_session.saw(event.revision)
+        _observe(self.observing, event)
+
+    def _leave_loop(self) -> None:
+        super()._leave_loop()
+        self.running_steps = KeyedLocks()
+
+
+def calls_of(client: Client) -> ClientCalls:
+    """Return the calls of a client, for the parts of this library that a program hands its client to."""
+    return client._calls  # noqa: SLF001 - programs must not see it as an attribute
+
+
+def _observe(observing: ReadTracker, event: Event) -> None:
+    """Record the logs of an event as read."""
+    match event:
+        case MutationEvent():
+            observing.record_read(event.agent, event.branch, event.mutation.seq, event.mutation.hash)
+        case CheckpointEvent():
+            observing.record_read(event.agent, event.branch, event.checkpoint.seq, event.checkpoint.hash)
+        case DeletedEvent():
+            observing.remove_log(event.agent)
+        case BranchDeletedEvent():
+            observing.remove_log(event.agent, event.branch)
+        case _:
+            pass
