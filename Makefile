@@ -69,7 +69,7 @@ test-long: setup   ## the long tests alone: searches over seeds, every byte chan
 test-console: setup   ## the console in a browser, with real nodes; needs chromium
 	$(BIN)/python -m pytest -n0 -m '' tests/console
 
-test-http: setup   ## the HTTP API with curl, a browser, TypeScript and Schemathesis; needs curl, chromium and npm
+test-http: setup   ## the HTTP API with curl, a browser, TypeScript and Schemathesis; needs curl, chromium, nginx and npm
 	$(BIN)/python -m pytest -n 2 --timeout 600 -m '' tests/http_clients
 
 console-picture: setup   ## docs/console.png; needs chromium

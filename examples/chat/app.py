@@ -5,7 +5,7 @@ import json
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from fastapi import FastAPI, responses
+from fastapi import FastAPI, Request, responses
 
 import tallystick.http
 from examples import model
@@ -17,30 +17,41 @@ async def track(order):
     return f"Order {order} is on its way."
 
 
-@tallystick.step
+@tallystick.step(name="refund", once_per="order")
 async def refund(order, *, effect_key):
     """Pay the money for an order back."""
     print(f"refunding order {order} with key {effect_key}", flush=True)  # Call your bank here, with this key.
     return f"Order {order} is refunded."
 
 
-TOOLS = {"track": track, "refund": refund}
-
-
 @tallystick.step
 async def think(messages):
-    return await model.complete(messages, TOOLS.values())  # It passes each token to tallystick.emit.
-
-
-async def use_tool(agent, call):
-    name, arguments = call["function"]["name"], json.loads(call["function"]["arguments"])
-    is_allowed = name != "refund" or await agent.ask(f"Refund order {arguments['order']}?")  # This may take days.
-    result = await TOOLS[name](**arguments) if is_allowed else "The refund was declined."
-    return {"role": "tool", "tool_call_id": call["id"], "content": result}
+    return await model.complete(messages, [track, refund])  # It passes each token to tallystick.emit.
 
 
 @tallystick.workflow
-async def turn(agent, text):
+async def review_refund(agent, order):
+    """Runs on the order's agent, so `once_per` counts across all chats, and no customer can answer its question."""
+    if await refund.done(order):
+        return f"Order {order} was refunded before."
+    is_approved = await agent.ask(f"Approve the refund of order {order}?", id=f"refund-{order}")  # This may take days.
+    return await refund(order) if is_approved else "The refund was declined."
+
+
+async def use_tool(agent, call):
+    order = int(json.loads(call["function"]["arguments"])["order"])  # Check here that the order is this customer's.
+    if call["function"]["name"] == "track":
+        result = await track(order)
+    elif await agent.ask(f"Refund order {order}?"):
+        review = await agent.client.agent(f"order/{order}").start(review_refund, order)
+        result = await review.result()
+    else:
+        result = "The refund was declined."
+    return {"role": "tool", "tool_call_id": call["id"], "content": result}
+
+
+@tallystick.workflow(strict=True)
+async def turn(agent, text: str):
     await agent.append(tallystick.ops.append("/messages", {"role": "user", "content": text}))
     while True:
         reply = await think((await agent.get_state())["messages"])
@@ -53,20 +64,30 @@ async def turn(agent, text):
 
 @asynccontextmanager
 async def lifespan(_app):
-    async with client, client.worker(turn, concurrency=100, ttl_s=3):
+    async with client, client.worker(turn, review_refund, concurrency=100, ttl_s=3):
         yield
 
 
-def allow(_request, need):
-    """Everyone may use every chat here. Check the user's session in your own application."""
-    return need.is_within("chat/") and need.action != "write" and need.workflow in ("", "turn")
+def user_of(_request):
+    """Every visitor is the same user here. Return the id from your own login, or None."""
+    return "ann"
 
 
+policy = tallystick.http.Policy(
+    user=user_of,
+    agents="chat/{user}/",
+    start={turn: ["text"]},
+    cancel=[turn],
+    answer=lambda _request, question: str(question.value).startswith("Refund order "),
+)
+PAGE = Path(__file__).with_name("page.html").read_text(encoding="utf-8")
 client = tallystick.connect(observe="task", previews=True)  # TALLYSTICK_ENDPOINTS names a folder or a cluster.
 app = FastAPI(lifespan=lifespan)
-app.mount("/store", tallystick.http.create_app(client, allow=allow))
+app.mount("/store", tallystick.http.create_app(client, allow=policy))
 
 
 @app.get("/")
-async def page():
-    return responses.FileResponse(Path(__file__).with_name("page.html"))
+async def page(request: Request):
+    if not (user := user_of(request)):
+        return responses.PlainTextResponse("Please log in.", 401)
+    return responses.HTMLResponse(PAGE.replace("chat/USER/", policy.prefix_of(user)))

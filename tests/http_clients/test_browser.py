@@ -1,18 +1,30 @@
-"""`EventSource` in Chromium, with the script of the manual and with the page of the chat example."""
+"""Chromium and nginx, with the script and the configuration of the manual, and with the page of the chat example."""
 
 import os
 import socket
 
+import httpx2
 import pytest
 from playwright.sync_api import expect
 
 import tallystick.sync
+from tallystick.http.limits import BODY_BYTES
+from tallystick.testing.ports import FreeAddresses
 from tests.cluster.harness.docs import HTTP_PAGE, blocks
 from tests.console.harness import chromium
+from tests.http_clients.nginx import nginx
 from tests.support.example_workers import Programs
 from tests.support.http_api import HttpCommand
+from tests.wait import until_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+
+WITH_COOKIE = """async ([api, token]) => {
+  const headers = { Authorization: `Bearer ${token}` };
+  await fetch(`${api}/v1/session`, { method: "POST", credentials: "include", headers });
+  const events = new EventSource(`${api}/v1/events`, { withCredentials: true });
+  return new Promise((done) => (events.onopen = events.onerror = ({ type }) => (events.close(), done(type))));
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -21,29 +33,49 @@ def browser():
         yield running
 
 
-def test_a_page_gets_each_event_once_while_the_server_restarts(browser, place):
+def test_a_page_of_another_site_gets_each_event_once_while_nginx_answers_with_502(browser, place, tmp_path):
     (block,) = [block for block in blocks(HTTP_PAGE) if block.file == "follow.js"]
-    script = block.text.replace("chat%2Fann", "browser")
-    secret, page = (place / "secret").read_text(), browser.new_page()
-    options = (place / "agents", "--secret-file", place / "secret")
-    with tallystick.sync.connect(place / "agents", timeout_s=60) as client:
-        agent = client.agent("browser")
+    secret, page, addresses = (place / "secret").read_text(), browser.new_page(), FreeAddresses()
+    proxy_port, port = (next(addresses).partition(":")[2] for _ in range(2))
+    with tallystick.sync.connect(place / "agents", timeout_s=60) as client, nginx(tmp_path, proxy_port, port) as proxy:
+        origin = proxy.replace("127.0.0.1", "localhost")
+        options = (place / "agents", "--secret-file", place / "secret", "--port", port, "--allow-origin", origin)
+        options += ("--allow-host", proxy.removeprefix("http://"))
+        script = block.text.replace("/v1/agents/chat", f"{proxy}/v1/agents/browser")
+        script = script.replace(
+            "{ Authorization", '{ traceparent: "1", baggage: "a=1", "Cache-Control": "no-cache", Authorization'
+        )
+        agent = client.agent("browser/ann")
         agent.start("echo", id="1")
+        page.goto(f"{origin}/blank")
         with HttpCommand(*options, secret=secret) as first:
-            page.route(f"{first.url}/", lambda route: route.fulfill(body="<!doctype html>", content_type="text/html"))
-            page.goto(f"{first.url}/")
-            page.evaluate(f"async (token) => {{ {script} }}", secret)
+            assert page.evaluate(WITH_COOKIE, [first.url, secret]) == "open"
+            page.evaluate(f"(token) => {{ window.following = (async () => {{ {script} }})() }}", secret)
             agent.send("<b>one</b>")
             expect(page.locator("body")).to_have_text("<b>one</b>")
-        agent.send(" two")
-        with HttpCommand(*options, "--port", first.url.rpartition(":")[2], secret=secret):
+        agent.send(" two: 2")
+        until_sync(lambda: '" 502 ' in (tmp_path / "access.log").read_text(), "nginx answers with 502")
+        with HttpCommand(*options, secret=secret):
             agent.send(" three")
-            expect(page.locator("body")).to_have_text("<b>one</b> two three")
-        agent.send("stop")
+            expect(page.locator("body")).to_have_text("<b>one</b> two: 2 three")
+            agent.send("stop")
+            page.evaluate("following")
+
+            with httpx2.Client(base_url=proxy, trust_env=False, timeout=60) as http:
+                assert http.get("/healthz").status_code == 200
+                http.headers.update(
+                    {"Authorization": f"Bearer {secret}", "Origin": proxy, "Content-Type": "application/json"}
+                )
+                large = '{"kind": "note"}'.ljust(BODY_BYTES)
+                assert http.post("/v1/agents/browser%2Fbob/log", content=large).status_code == 200
+                assert "a proxy has decoded" in http.get("/decoding/v1/agents/browser%2Fbob/state").json()["advice"]
 
 
 def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
-    with Programs(tmp_path, str(tmp_path / "chats"), "default") as programs:
+    with (
+        tallystick.sync.connect(tmp_path / "chats", timeout_s=60) as staff,
+        Programs(tmp_path, str(tmp_path / "chats"), "default") as programs,
+    ):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             fd, port = listener.fileno(), listener.getsockname()[1]
             programs.start("uvicorn", "examples.chat.app:app", "--fd", str(fd), pass_fds=[fd])
@@ -53,18 +85,36 @@ def test_the_chat_page_streams_asks_and_stops(browser, tmp_path):
         def say(text):
             page.get_by_label("Message").fill(text)
             page.get_by_role("button", name="Send").click()
+            expect(page.get_by_label("Message")).to_have_value("")
 
         say("<i>Please</i> refund 17.")
         page.get_by_role("button", name="Yes").click()
+        until_sync(lambda: list(staff.questions(agent="order/17")), "the staff are asked")
+        staff.answer("refund-17", value=True)
         expect(page.locator(".assistant").last).to_have_text("Order 17 is refunded.")
         expect(page.locator(".user")).to_have_text("<i>Please</i> refund 17.")
 
+        page.goto(f"http://127.0.0.1:{port}/?chat=2")
+        staff.agent("chat/ann/2").append(tallystick.ops.set("/messages", None))  # The turn can't append to this.
+        say("Hello")
+        expect(page.locator(".failed")).to_contain_text('no reply to "Hello"')
+        staff.agent("chat/ann/2").append(tallystick.ops.set("/messages", []))
+
+        page.route("**/output", lambda route: route.fulfill(status=502), times=1)
+        with page.expect_response(lambda response: response.url.endswith("/output") and response.ok):
+            say("Refund 017.")
+        page.get_by_role("button", name="Yes").click()
+        expect(page.locator(".assistant").last).to_have_text("Order 17 was refunded before.")
+
         say("Refund 18.")
         expect(page.locator("#questions")).to_contain_text("Refund order 18?")
+        say("Anybody there?")
+        page.reload()
+        expect(page.locator(".queued")).to_have_text("Anybody there?")
         if folder := os.environ.get("SCREENSHOTS"):
             page.screenshot(path=f"{folder}/chat.png")
-        page.reload()
         page.get_by_role("button", name="Stop").click()
         expect(page.locator("#questions")).to_be_empty()
         expect(page.get_by_role("button", name="Stop")).to_be_disabled()
         assert page.locator("#problem").text_content() == ""
+    assert programs.output.count("refunding order") == 1

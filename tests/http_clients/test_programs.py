@@ -35,12 +35,13 @@ def test_the_commands_of_the_manual_work(place, server):
 
 async def test_the_application_of_the_manual_refuses_who_is_not_logged_in(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (block,) = [block for block in blocks(HTTP_PAGE) if block.language == "python"]
+    program = "\n".join(block.text for block in blocks(HTTP_PAGE) if block.language == "python")
     names = {}
-    exec(block.text, names)  # noqa: S102 - the manual's own example
+    exec(program, names)  # noqa: S102 - the manual's own example
     app = SessionMiddleware(names["app"], secret_key="test")
     async with names["client"], served(app) as url, http_client(url) as http:
         assert refusal(await http.get("/store/v1/agents")) == (401, "UNAUTHENTICATED")
+        assert refusal(await http.get("/staff/v1/questions")) == (403, "DENIED")
 
 
 def test_a_typescript_program_with_generated_types(place, server, node_packages):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import aclosing
 
 import pytest
 
@@ -24,7 +25,7 @@ def start_backend(programs):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, port = listener.fileno(), listener.getsockname()[1]
         process = programs.start("uvicorn", "examples.chat.app:app", "--fd", str(fd), pass_fds=[fd])
-    return process, http_api.http_client(f"http://127.0.0.1:{port}/store/v1/agents/chat%2Fann/")
+    return process, http_api.http_client(f"http://127.0.0.1:{port}/store/v1/agents/chat%2Fann%2F1/")
 
 
 async def say(http, turn, text, **options):
@@ -47,7 +48,7 @@ def shown(events):
 
 async def questions(http, count):
     async def listed():
-        found = (await http.get(http.base_url.join("../../questions?agent=chat/ann"))).json()["items"]
+        found = (await http.get(http.base_url.join("../../questions?agent=chat/ann/1"))).json()["items"]
         return len(found) == count and {question["value"]: question["id"] for question in found}
 
     return await until(listed, f"the chat has {count} questions")
@@ -65,7 +66,7 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
                 await say(two, "2", "Please refund 17 and 18.")
                 events = await read(one, "1", most=2)
 
-                victim = process_of((await client.agent("chat/ann").get_run("1").info()).worker, backends)
+                victim = process_of((await client.agent("chat/ann/1").get_run("1").info()).worker, backends)
                 victim.kill()
                 cluster.kill(await cluster.wait_for_leader())
                 server.release()
@@ -80,6 +81,11 @@ async def test_a_chat_continues_on_the_other_server_after_its_own_and_the_leader
                 for order, yes in (("17", True), ("18", False)):
                     path = f"questions/{asked[f'Refund order {order}?']}/answer"
                     (await http.post(path, json={"value": yes})).raise_for_status()
+                async with aclosing(client.questions(agent="order/17", follow=True)) as reviews:
+                    review = await anext(reviews)
+                own_approval = http.base_url.join(f"../order%2F17/questions/{review.id}/answer")
+                assert (await http.post(own_approval, json={"value": True})).status_code == 403
+                await client.answer(review.id, value=True)
                 assert shown(await read(http, "2")) == ("Order 17 is refunded. The refund was declined.", "done")
 
                 await say(http, "3", "Refund 19.")

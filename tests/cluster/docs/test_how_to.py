@@ -47,8 +47,11 @@ async def test_the_chat_streams_and_refunds_after_an_approval(tmp_path):
         response = await (http.post(path, json=json.loads(words[-1])) if "--json" in words else http.get(path))
         return response.raise_for_status().text
 
+    async def command(words):
+        return await Reader("", tmp_path).command(sys.executable, "-m", "tallystick_node.cli", *words[1:])
+
     async def is_asked():
-        return "refund-17" in await curl(questions)
+        return "refund-17" in await command(questions)
 
     hello, first_output, refund, questions, answer, second_output, state = requests
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -59,7 +62,7 @@ async def test_the_chat_streams_and_refunds_after_an_approval(tmp_path):
             assert "help?" in await curl(first_output)
             await curl(refund)
             await until(is_asked, "the turn asks")
-            await curl(answer)
+            await command(answer)
             assert "Order 17 is refunded." in await curl(second_output)
             messages = json.loads(await curl(state))["state"]["messages"]
     assert [each["role"] for each in messages] == ["user", "assistant", "user", "assistant", "tool", "assistant"]
