@@ -171,5 +171,15 @@ def test_each_form_of_messagepack_is_decoded_as_by_its_library():
             unpack_plain(damaged)
 
 
+def test_objects_as_keys_are_decoded_and_deep_nesting_is_refused():
+    key = ormsgpack.packb(ormsgpack.Ext(0, ormsgpack.packb(["builtins", "frozenset", [1]])))
+    nested = b"\x81" + key + b"\xa1\xff"
+    assert unpack_plain(nested) == {"[1]": "\ufffd"}
+    for _ in range(2000):
+        nested = ormsgpack.packb(ormsgpack.Ext(7, nested))
+    with pytest.raises(RecursionError):
+        unpack_plain(nested)
+
+
 def test_the_page(run_page):
     run_page("docs/integrations/conversations.md")

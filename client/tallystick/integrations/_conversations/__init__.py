@@ -6,7 +6,6 @@ state, so any prefix works. Each module has a `read` that returns None for the a
 
 from __future__ import annotations
 
-import struct
 import zlib
 from contextlib import suppress
 from dataclasses import replace
@@ -34,7 +33,7 @@ _READERS: Final = (
     sessions.of_strands,
     a2a.read,
 )
-_OTHER_FORM: Final = (LookupError, TypeError, ValueError, AttributeError, RecursionError, struct.error, zlib.error)
+_OTHER_FORM: Final = (LookupError, TypeError, ValueError, AttributeError, RecursionError, zlib.error)
 
 
 async def conversation_of(
