@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import subprocess
 import sys
 import threading
@@ -14,6 +13,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
+from langgraph.pregel._loop import PregelLoop
 from langgraph.types import Command, interrupt
 
 from tallystick import Conflict, Unavailable
@@ -91,6 +91,19 @@ def test_a_full_batch_is_sent_at_once(saver, requests, monkeypatch, limit):
     monkeypatch.setattr(backlog, limit, 1)
     chain(saver, a=say("a")).invoke({"log": []}, thread())
     assert requests.names == ["ReadRequest"] + ["AppendRequest"] * 5
+
+
+@pytest.mark.skipif(version("langgraph").startswith("1.2."), reason="it runs on after an error of any saver")
+def test_nothing_is_batched_if_the_loop_could_not_be_stopped_after_an_error(saver, requests, monkeypatch):
+    def enter_without_field(self, *args):
+        with monkeypatch.context() as patch:
+            patch.delattr(PregelLoop, "_put_checkpoint_error")
+            begin(self, *args)
+
+    begin = TallystickSaver._begin
+    monkeypatch.setattr(TallystickSaver, "_begin", enter_without_field)
+    chain(saver, a=say("a")).invoke({"log": []}, thread())
+    assert requests.names.count("AppendRequest") == 5
 
 
 def test_an_effect_and_a_load_do_not_wait_for_the_timer(saver):
@@ -193,7 +206,6 @@ def test_messages_that_are_changed_in_place_are_stored_also_within_a_batch(saver
     for reader in (saver, new_saver()):
         first, second, *_ = values_of(reader, thread())["messages"]
         assert (first.additional_kwargs, second.content) == ({"seen": list(range(200, 206))}, "m")
-    assert gc.isenabled()
 
 
 def test_a_load_does_not_wait_for_a_batch_whose_event_loop_is_closed(monkeypatch):

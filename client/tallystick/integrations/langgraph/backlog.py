@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import re
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -25,6 +26,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.errors import GraphBubbleUp
+from langgraph.version import __version__
 
 from tallystick._client import Client
 from tallystick._rpc.cancellation import cancellations
@@ -43,6 +45,9 @@ BATCH_BYTES: Final = 256 * 1024
 
 _FRAMES: Final = 6
 """How far up the stack the loop is looked for. Tracing libraries wrap the methods of a saver."""
+
+_STOPS_AFTER_ERROR: Final = [*map(int, re.findall(r"\d+", __version__))] >= [1, 3, 6]
+"""Whether the loop must have `_put_checkpoint_error`. Older ones without it continue after any failed `put`."""
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +76,7 @@ def loop_of(saver: object, config: RunnableConfig) -> Any:
                 and getattr(loop, "checkpoint_config", None) is config
                 and getattr(loop, "durability", None) in ("sync", "async", "exit")
                 and isinstance(getattr(loop, "stack", None), ExitStack | AsyncExitStack)
+                and (hasattr(loop, "_put_checkpoint_error") or not _STOPS_AFTER_ERROR)
             )
             return loop if is_expected else None
     return None

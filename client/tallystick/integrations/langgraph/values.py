@@ -6,7 +6,6 @@ fingerprint of its list does: the fields of all elements, packed in one call at 
 
 from __future__ import annotations
 
-import gc
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -46,9 +45,6 @@ _COMMON: Final[dict[str, type[BaseMessage]]] = {
     _name(kind): kind for kind in (AIMessage, HumanMessage, SystemMessage, ToolMessage)
 }
 """Classes that every saver may create, and whose objects are nothing but their fields."""
-
-_MANY: Final = 100
-"""From so many messages on, a load pauses the garbage collector."""
 
 _WIDTH: Final = 3
 """Items of a fingerprint for each element: the class, fields and extra fields of a message, or nil, itself, nil."""
@@ -143,16 +139,8 @@ def _copies(value: Value) -> list[BaseMessage]:
     """Return copies of the messages that were loaded before, without validating their fields again."""
     if not value.loaded or value.fingerprint is None:
         return []
-    # All these objects stay alive, so the collections that they would set off free nothing, and take most of the time.
-    pauses = value.loaded >= _MANY and gc.isenabled()
-    if pauses:
-        gc.disable()
-    try:
-        flat = _unpack(value.fingerprint[: value.loaded_bytes], value.loaded)
-        return list(map(_message, flat[::_WIDTH], flat[1::_WIDTH], flat[2::_WIDTH]))
-    finally:
-        if pauses:
-            gc.enable()
+    flat = _unpack(value.fingerprint[: value.loaded_bytes], value.loaded)
+    return list(map(_message, flat[::_WIDTH], flat[1::_WIDTH], flat[2::_WIDTH]))
 
 
 def _message(name: str, fields: dict[str, Any], extra: dict[str, Any] | None) -> BaseMessage:
