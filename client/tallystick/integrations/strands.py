@@ -105,11 +105,13 @@ class TallystickStorage(Connected):
 
     def namespace(self, prefix: str) -> Self:
         """Return a view of the keys below `prefix/`. It shares the connection: closing either closes both."""
-        view = copy.copy(self)
+        return copy.copy(self)._narrowed(prefix)  # noqa: SLF001 - a copy of this object
+
+    def _narrowed(self, prefix: str) -> Self:
         if folder := _normalize_prefix(prefix).rstrip("/"):
-            view._key_prefix += folder + "/"  # noqa: SLF001 - a copy of this object
-        view._namespaced = _NAMESPACED  # noqa: SLF001
-        return view
+            self._key_prefix += folder + "/"
+        self._namespaced = _NAMESPACED
+        return self
 
     async def _call(self, action: str, key: str, work: Work[T]) -> T:
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
@@ -121,7 +121,7 @@ class TallystickVersionedTaskStore(_Base, VersionedTaskStore):
     @property
     def event_stream(self) -> TaskEventStream:
         """The events that any server saves with a task. A subscription ends when its task is deleted."""
-        return _EventStream(self)
+        return _EventStream(self._name, self._connection)
 
     async def save(
         self,
@@ -154,9 +154,8 @@ class TallystickVersionedTaskStore(_Base, VersionedTaskStore):
 
 
 class _EventStream(TaskEventStream):
-    def __init__(self, store: _Base) -> None:
-        self._name = store._name  # noqa: SLF001
-        self._connection = store._connection  # noqa: SLF001
+    def __init__(self, name: Callable[[str, ServerCallContext], str], connection: Connection) -> None:
+        self._name, self._connection = name, connection
 
     async def publish(self, task_id: str, event: VersionedEvent, context: ServerCallContext | None = None) -> None:
         """Do nothing: `save` has stored the event with its task."""

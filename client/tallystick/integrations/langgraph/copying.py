@@ -32,11 +32,11 @@ from langgraph.types import Interrupt
 from tallystick._client import Client
 from tallystick._model.names import unquote
 from tallystick.errors import Invalid
-from tallystick.integrations._connection import Connected, Work
+from tallystick.integrations._connection import Connected, Connection, Work
 from tallystick.integrations.langgraph.configs import checkpoint_id_of, parent_id
 from tallystick.integrations.langgraph.names import Names
-from tallystick.integrations.langgraph.saver import TallystickSaver
-from tallystick.integrations.langgraph.store import TallystickStore, as_json
+from tallystick.integrations.langgraph.saver import TallystickSaver, parts_of
+from tallystick.integrations.langgraph.store import TallystickStore, as_json, checked_op
 from tallystick.integrations.langgraph.store_records import HEAD, read_head, to_us
 from tallystick.integrations.langgraph.store_writes import ATOMIC_WRITES
 
@@ -317,7 +317,8 @@ class _Items:
     async def next_page(self) -> list[_Listed]:
         store = self._store
         if isinstance(store, TallystickStore):
-            keys = await self._calls.work(store, partial(self._of_agents, store._prefix))  # noqa: SLF001
+            connection, prefix = store._connection, store._prefix  # noqa: SLF001 - no part of the public class
+            keys = await self._calls.work(connection, partial(self._of_agents, prefix))
         elif database := _database_of(store):
             keys = await self._of_table(database)
         else:
@@ -385,7 +386,7 @@ async def _write_items(calls: _AsyncCalls, new: BaseStore, listed: Sequence[_Lis
         return
     if isinstance(new, TallystickStore):
         times = {(item.namespace, item.key): (to_us(item.created_at), to_us(item.updated_at)) for item, _ in listed}
-        await calls.call(new, "_batch", new._checked(puts), times)  # noqa: SLF001
+        await calls.call(new, "_batch", [*map(checked_op, puts)], times)
     else:
         await calls.call(new, "batch", puts)
 
@@ -434,7 +435,8 @@ class _Threads:
         if self._has_ended:
             return None
         if isinstance(saver, TallystickSaver):
-            return await self._calls.work(saver, partial(self._of_agents, saver._names))  # noqa: SLF001
+            parts = parts_of(saver)
+            return await self._calls.work(parts.connection, partial(self._of_agents, parts.names))
         if _database_of(saver):
             return await self._of_table()
         self._has_ended = True
@@ -596,9 +598,9 @@ class _AsyncCalls:
         async for result in getattr(target, "a" + method)(*args):
             take(result)
 
-    async def work(self, target: Connected, work: Work[T]) -> T:
+    async def work(self, connection: Connection, work: Work[T]) -> T:
         """Run work with the client of one of Tallystick's stores."""
-        return await target._connection.call(work)  # noqa: SLF001
+        return await connection.call(work)
 
     async def query(self, target: Any, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
         """Return the rows of a query in the database of a saver or a store for which `_database_of` names one."""
@@ -636,9 +638,9 @@ class _BlockingCalls(_AsyncCalls):
         for result in getattr(target, method)(*args):
             take(result)
 
-    async def work(self, target: Connected, work: Work[T]) -> T:
+    async def work(self, connection: Connection, work: Work[T]) -> T:
         """Run work with the client of one of Tallystick's stores."""
-        return target._connection.run(work)  # noqa: SLF001
+        return connection.run(work)
 
     async def query(self, target: Any, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
         """Return the rows of a query."""
@@ -706,9 +708,13 @@ def _is_async(target: Any) -> bool:
     return inspect.iscoroutinefunction(target.setup)
 
 
+def _cursor(target: Any) -> Any:
+    return target._cursor()  # noqa: SLF001 - it takes the lock, and knows pools and pipelines
+
+
 def _query(target: Any, sql: str, parameters: Sequence[object]) -> list[tuple[Any, ...]]:
     if _database_of(target) == "postgres":
-        with target._cursor() as cursor:  # noqa: SLF001 - it takes the lock, and knows pools and pipelines
+        with _cursor(target) as cursor:
             return [tuple(row.values()) for row in cursor.execute(sql.replace("?", "%s"), parameters).fetchall()]
     target.setup()
     with target.lock:
@@ -717,7 +723,7 @@ def _query(target: Any, sql: str, parameters: Sequence[object]) -> list[tuple[An
 
 async def _aquery(target: Any, sql: str, parameters: Sequence[object]) -> list[tuple[Any, ...]]:
     if _database_of(target) == "postgres":
-        async with target._cursor() as cursor:  # noqa: SLF001
+        async with _cursor(target) as cursor:
             await cursor.execute(sql.replace("?", "%s"), parameters)
             return [tuple(row.values()) for row in await cursor.fetchall()]
     await target.setup()

@@ -26,12 +26,11 @@ from tallystick._model.names import quote
 from tallystick._util.caller_thread import run_with_callbacks
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unavailable
 from tallystick.integrations.langgraph import reading, runs
-from tallystick.integrations.langgraph.configs import config_of
 from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
-from tallystick.integrations.langgraph.nested_effects import warn_if_repeated
-from tallystick.integrations.langgraph.saver import TallystickSaver
+from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
+from tallystick.integrations.langgraph.saver import SaverParts, TallystickSaver, parts_of
 from tallystick.runs.agent_step import Effect, OnAmbiguous, OnFailed
 
 T = TypeVar("T")
@@ -75,7 +74,7 @@ def once(
     async def located(client: Client) -> tuple[Client, asyncio.AbstractEventLoop]:
         return client, asyncio.get_running_loop()
 
-    client, loop = task.saver._connection.run(located)  # noqa: SLF001 - one integration
+    client, loop = task.saver.connection.run(located)
     with task.call:
         return run_with_callbacks(
             loop,
@@ -94,7 +93,7 @@ async def aonce(
         return await task.step(client, _on(loop, effect), _on(loop, on_ambiguous), on_failed)
 
     with task.call:
-        return await task.saver._connection.call(work)  # noqa: SLF001 - one integration
+        return await task.saver.connection.call(work)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +106,7 @@ class _Task:
         taken: the calls with the same name in this execution of the task.
     """
 
-    saver: TallystickSaver
+    saver: SaverParts
     thread: int | None
     id: str
     ns: str
@@ -122,8 +121,7 @@ class _Task:
         agent = client.agent(effects_agent(place.agent, checkpoint_id))
         first = f"{quote(self.id, max_chars=50)}/{quote(self.call.name, max_chars=140)}"
         is_stored = functools.partial(_has_tool_call, client, self.saver, place, checkpoint_id)
-        # The branch "" keeps this lock apart from that of the step, which is held while the effect runs.
-        async with client._calls.running_steps.hold((client.namespace, agent.name, "", first)):  # noqa: SLF001
+        async with locked(client, agent.name, first):
             step = await Slots(agent, first, self.taken, is_stored).step_of(self.call)
         await warn_if_repeated(client, self.checkpoints, self.ns, self.call.name)
         return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
@@ -132,7 +130,7 @@ class _Task:
         loop = asyncio.get_running_loop()
         end, pause_s, searched = loop.time() + WAIT_S, _FIRST_PAUSE_S, ""
         read = functools.partial(_newest_id, client, place.agent)
-        in_flight = self.saver._in_flight  # noqa: SLF001 - one integration
+        in_flight = self.saver.in_flight
         after_writes = functools.partial(in_flight.after_writes, blocked_thread=self.thread, until_quiet=False)
         while (newest := await after_writes(place.agent, read)) != checkpoint_id:
             if self.errors:
@@ -169,12 +167,12 @@ def _task(thread: int | None, name: str, effect: Effect, args: tuple[object, ...
     for ns, checkpoint_id in sorted(configurable["checkpoint_map"].items(), key=lambda pair: len(pair[0])):
         if not ns or own.startswith(f"{ns}|"):
             by_id.setdefault(checkpoint_id, ns)
-    names, running = saver._names, saver._running_tasks  # noqa: SLF001 - one integration
-    checkpoints = [(names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
+    parts = parts_of(saver)
+    checkpoints = [(parts.names.place(configurable["thread_id"], ns), id_) for id_, ns in by_id.items()]
     task_id, info = configurable["__pregel_task_id"], get_runtime().execution_info
     began, attempt = (None, 1) if info is None else (info.node_first_attempt_time, info.node_attempt)
-    taken = running.taken(str(configurable["thread_id"]), task_id, began, attempt, name)
-    return _Task(saver, thread, task_id, own, checkpoints, runs.errors_of_run(), _call(name, effect, args), taken)
+    taken = parts.running_tasks.taken(str(configurable["thread_id"]), task_id, began, attempt, name)
+    return _Task(parts, thread, task_id, own, checkpoints, runs.errors_of_run(), _call(name, effect, args), taken)
 
 
 def _call(name: str, effect: Effect, args: tuple[object, ...]) -> EffectCall:
@@ -184,16 +182,9 @@ def _call(name: str, effect: Effect, args: tuple[object, ...]) -> EffectCall:
     return EffectCall(name, effect, args, tool_call, caller)
 
 
-async def _has_tool_call(client: Client, saver: TallystickSaver, place: Place, checkpoint_id: str, id_: str) -> bool:
+async def _has_tool_call(client: Client, saver: SaverParts, place: Place, checkpoint_id: str, id_: str) -> bool:
     """Return whether a tool call is in the values of a checkpoint, or in the results of its tasks."""
-    found = await reading.get(client, saver._cache, place.agent, checkpoint_id)  # noqa: SLF001 - one integration
-    if found is None:
-        return False
-    loaded = saver._tuple(place, found)  # noqa: SLF001
-    values: list[object] = [loaded.checkpoint["channel_values"], loaded.pending_writes]
-    if channels := [*(loaded.metadata.get("counters_since_delta_snapshot") or ())]:
-        deltas = await saver._deltas(config_of(place, checkpoint_id), channels)(client)  # noqa: SLF001
-        values.append(saver._by_channel(channels, deltas))  # noqa: SLF001
+    values = [*await saver.stored_values(client, place, checkpoint_id)]
     while values:  # What was loaded has no cycles.
         value = values.pop()
         if isinstance(value, Mapping) and value.get("id") == id_ and ("args" in value or "function" in value):

@@ -11,6 +11,7 @@ executed by different processes.
 from __future__ import annotations
 
 import logging
+from contextlib import AbstractAsyncContextManager
 
 from tallystick import ops
 from tallystick._client import Client
@@ -47,8 +48,13 @@ async def warn_if_repeated(client: Client, checkpoints: list[tuple[Place, str]],
             )
 
 
+def locked(client: Client, agent: str, name: str) -> AbstractAsyncContextManager[object]:
+    """Return a lock of this client. The branch "" keeps it apart from that of a step, which an effect holds."""
+    return client._calls.running_steps.hold((client.namespace, agent, "", name))  # noqa: SLF001
+
+
 async def _first_user(client: Client, agent: str, path: str, user: str) -> object:
-    async with client._calls.running_steps.hold((client.namespace, agent, "", path)):  # noqa: SLF001 - as for a slot
+    async with locked(client, agent, path):
         try:
             return (await client.agent(agent).read(path=path, consistency=Consistency.LINEARIZABLE)).state
         except NotFound:

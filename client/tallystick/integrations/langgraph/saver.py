@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -52,6 +52,16 @@ from tallystick.integrations.langgraph.writes import TaskWrites
 Graph: TypeAlias = "Pregel[Any, Any, Any, Any]"
 
 _WRITING: Final = ("put", "aput", "put_writes", "aput_writes")
+
+
+class SaverParts(NamedTuple):
+    """What effects and copies need of a saver."""
+
+    connection: Connection
+    names: Names
+    in_flight: InFlight
+    running_tasks: RunningTasks
+    stored_values: Callable[[Client, Place, str], Awaitable[Sequence[object]]]
 
 
 class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
@@ -387,6 +397,19 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
         await self._in_flight.wait_for_all(blocked_thread=None)
         await super().aclose()
 
+    def _parts(self) -> SaverParts:
+        return SaverParts(self._connection, self._names, self._in_flight, self._running_tasks, self._stored_values)
+
+    async def _stored_values(self, client: Client, place: Place, checkpoint_id: str) -> Sequence[object]:
+        """Return the values of a checkpoint, with those of its delta channels and the results of its tasks."""
+        if (found := await reading.get(client, self._cache, place.agent, checkpoint_id)) is None:
+            return []
+        loaded, histories = self._tuple(place, found), {}
+        if channels := [*(loaded.metadata.get("counters_since_delta_snapshot") or ())]:
+            read = self._deltas(config_of(place, checkpoint_id), channels)
+            histories = self._by_channel(channels, await read(client))
+        return [loaded.checkpoint["channel_values"], loaded.pending_writes, histories]
+
     def _place(self, config: RunnableConfig) -> Place:
         configurable = config["configurable"]
         return self._names.place(configurable["thread_id"], configurable.get("checkpoint_ns") or "")
@@ -607,6 +630,11 @@ class TallystickSaver(Connected, BaseCheckpointSaver[Any]):
     def _answers(self, config: RunnableConfig, timeout_s: float | None) -> Work[Command[Any] | None]:
         place = self._names.place(config["configurable"]["thread_id"])
         return lambda client: interrupts.wait(client, self._cache, self.serde, place, timeout_s)
+
+
+def parts_of(saver: TallystickSaver) -> SaverParts:
+    """Return the parts of a saver, for the other modules of this integration."""
+    return saver._parts()  # noqa: SLF001 - no part of the public class
 
 
 def _backlog(place: Place, config: RunnableConfig, *, is_async: bool) -> Backlog[Call] | None:

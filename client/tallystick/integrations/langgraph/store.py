@@ -160,7 +160,7 @@ class TallystickStore(Connected, BaseStore):
 
     def _checked(self, ops: Iterable[Op]) -> list[Op]:
         """Check all operations before any runs, and convert their values. The errors are those of LangGraph."""
-        checked = [_checked(op) for op in ops]
+        checked = [checked_op(op) for op in ops]
         if self._index is None and any(isinstance(op, SearchOp) and op.query for op in checked):
             warnings.warn(_NO_QUERY, stacklevel=4)
         return checked
@@ -246,7 +246,7 @@ async def _read(reader: Reader, op: GetOp | SearchOp | ListNamespacesOp) -> Resu
     return await reader.namespaces(op)
 
 
-def _checked(op: Op) -> Op:
+def checked_op(op: Op) -> Op:
     """Check an operation, and return it with JSON as its value or filter."""
     if isinstance(op, GetOp | PutOp):
         _check_item(op)
