@@ -111,6 +111,7 @@ lint: setup   ## style, types, import contracts, plain words, generated code
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python scripts/check_inspection.py
 	$(BIN)/python scripts/check_words.py
 	$(BIN)/python scripts/generate.py --check
 

@@ -8,9 +8,8 @@ import os
 import signal
 import sys
 import threading
-import traceback
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor, thread
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -19,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 import click
 
 from tallystick import Workflow
+from tallystick._inspection.stacks import is_in_pool_task
 from tallystick._util.printable import one_line
 from tallystick.leases.lease import DEFAULT_TTL_S
 from tallystick.workflows.worker import CONCURRENCY, GRACE_S
@@ -149,11 +149,7 @@ async def _work(
 
 def _has_busy_pool(earlier: Sequence[threading.Thread]) -> bool:
     """Return whether a thread of a pool, other than the earlier ones, is running a task."""
-    frames = sys._current_frames()  # noqa: SLF001 - documented, despite its name
-    innermost = (frames.get(each.ident or 0) for each in threading.enumerate() if each not in earlier)
-    stacks = (traceback.walk_stack(frame) for frame in innermost if frame is not None)
-    places = ((frame.f_code.co_filename, frame.f_code.co_name) for stack in stacks for frame, _ in stack)
-    return (thread.__file__, "run") in places
+    return any(is_in_pool_task(each) for each in threading.enumerate() if each not in earlier)
 
 
 def _exit_now() -> None:

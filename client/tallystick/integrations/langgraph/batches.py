@@ -9,6 +9,7 @@ from typing import Final
 from tallystick._client import Client
 from tallystick._model.log import Mutation, Operation
 from tallystick._model.names import quote
+from tallystick._shared.calls import calls_of
 from tallystick.errors import Invalid, QuotaExceeded
 from tallystick.integrations._connection import Work
 from tallystick.integrations.langgraph import checkpoints, deltas, runs, writes
@@ -89,6 +90,6 @@ class Sender:
         if after is not before:
             self.cache.keep(agent, after)
             self.run.stored = after.id
-        if client._calls.guard is None:  # noqa: SLF001 - if secrets are redacted, the log differs from what was sent
+        if calls_of(client).guard is None:  # if secrets are redacted, the log differs from what was sent
             deltas.note_own(self.histories, agent, before.id, mutations, appended)
         return True

@@ -16,6 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from tallystick import ops
 from tallystick._client import Client
 from tallystick._model.log import Consistency
+from tallystick._shared.calls import calls_of
 from tallystick.errors import NotFound
 from tallystick.integrations.langgraph.names import Place, digest, effects_agent
 
@@ -50,7 +51,7 @@ async def warn_if_repeated(client: Client, checkpoints: list[tuple[Place, str]],
 
 def locked(client: Client, agent: str, name: str) -> AbstractAsyncContextManager[object]:
     """Return a lock of this client. The branch "" keeps it apart from that of a step, which an effect holds."""
-    return client._calls.running_steps.hold((client.namespace, agent, "", name))  # noqa: SLF001
+    return calls_of(client).running_steps.hold((client.namespace, agent, "", name))
 
 
 async def _first_user(client: Client, agent: str, path: str, user: str) -> object:
