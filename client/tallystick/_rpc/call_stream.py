@@ -238,6 +238,12 @@ class _CallStream:
             await self._stream.done_writing()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             pass  # the stream has ended; `_read` reports why
+        except asyncio.CancelledError:
+            if not self.is_closing:  # Otherwise the stream would take calls, and never send them.
+                self.is_closing = True
+                self._exchange.fail("the stream was cancelled")
+                self._stream.cancel()
+            raise
 
     async def _read(self) -> None:
         code, details = grpc.StatusCode.UNAVAILABLE, "the node ended the stream"

@@ -19,6 +19,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from tallystick._model.cursor import Cursor
@@ -29,6 +30,7 @@ from tallystick._rpc.cancellation import cancel_all
 from tallystick._rpc.endpoint import Endpoint
 from tallystick._rpc.retry import Failure, wait_s
 from tallystick._shared.calls import ClientCalls
+from tallystick._util.long_lived import LongLivedTasks
 from tallystick.contexts.full_resync import FullResync
 from tallystick.contexts.leader_contact import Contact
 from tallystick.contexts.lib0 import read_state_vector
@@ -100,15 +102,15 @@ class SyncLink:
 
     async def run(self) -> TallystickError:
         """Synchronize until the context is refused permanently or the client is closed, and return that error."""
-        resending = self._resender.run(lambda: None if self._stream is None else self._stream.endpoint)
-        tasks = [asyncio.create_task(self.supply.run()), asyncio.create_task(resending)]
-        try:
-            while self._state.error is None and not self._calls.closed:
-                await self._once()
-        except TallystickError as error:
-            self._state.end(error)
-        finally:
-            await cancel_all(tasks)
+        resend = partial(self._resender.run, lambda: None if self._stream is None else self._stream.endpoint)
+        async with LongLivedTasks() as tasks:
+            tasks.start("writer ids", self.supply.run, restarts=True)
+            tasks.start("resending", resend, restarts=True)
+            try:
+                while self._state.error is None and not self._calls.closed:
+                    await self._once()
+            except TallystickError as error:
+                self._state.end(error)
         return self._state.error or Unavailable("the client is closed", reason=Reason.STOPPING)
 
     async def seek_majority(self) -> bool:
@@ -235,12 +237,21 @@ class SyncLink:
         state.outbox.restart()
         watching = self._watch_node(stream, first.opened.header.age_ms)
         tasks = [asyncio.create_task(sending.run()), asyncio.create_task(watching)]
+
+        def reopen_if_cancelled(task: asyncio.Task[None]) -> None:
+            if task.cancelled():
+                stream.break_off("a task of the stream was cancelled")
+
+        for task in tasks:
+            task.add_done_callback(reopen_if_cancelled)
         if not is_whole:
             self._resender.on_resumed()
         try:
             while True:
                 await self._take(await stream.read(), receiving, sending)
         finally:
+            for task in tasks:
+                task.remove_done_callback(reopen_if_cancelled)
             await cancel_all(tasks)
 
     async def _watch_node(self, stream: Stream, age_ms: int) -> None:

@@ -413,3 +413,17 @@ def test_the_judge_allows_for_edits_that_were_handed_back() -> None:
     assert list(complaints_of({}, records, records.made)) == []
     (complaint,) = complaints_of({"list": ["e.1"]}, records, records.made)
     assert "handed back as not stored" in complaint
+
+
+def test_edits_are_sent_after_a_stray_cancel_of_their_sender() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with at(cluster, cluster.node_ids[0]) as context:
+            await context.flush()
+            (sender,) = [task for task in asyncio.all_tasks() if task.get_coro().__qualname__ == "UpdateSender.run"]
+            sender.cancel()
+            context.map("tasks")["a"] = 1
+            await context.flush(timeout_s=EQUAL_S)
+        await equal(cluster, {"tasks": {"a": 1}})
+
+    with SimCluster(nodes=1, seed=1, contexts=True) as cluster:
+        cluster.run(scenario)

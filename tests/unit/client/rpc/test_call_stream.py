@@ -300,3 +300,12 @@ async def test_no_calls_are_read_from_a_stream_whose_answers_are_not(monkeypatch
         answered = [result.id async for message in stream for result in message.results]
         await sending
         assert sorted(answered) == list(range(1, count + 1))
+
+
+async def test_calls_get_a_new_stream_after_a_stray_cancel_of_its_writer() -> None:
+    async with call_server.serving(has_frames=False) as it:
+        await it.call(b"x", timeout=TIMEOUT_S)
+        (writer,) = [task for task in asyncio.all_tasks() if task.get_coro().__qualname__ == "_CallStream._write"]
+        writer.cancel()
+        await asyncio.wait([writer])
+        assert await it.call(b"y", timeout=TIMEOUT_S) == b"<y>"
