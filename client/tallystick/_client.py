@@ -608,6 +608,7 @@ class Client:
         prefix: str = "",
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
+        strict: bool = False,
     ) -> Worker:
         """Execute the runs of these workflows for as long as an `async with` block lasts.
 
@@ -626,12 +627,15 @@ class Client:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
+            strict: Treat all these workflows as if they had `strict=True`.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
                 the blocking client runs plain functions.
         """
-        return self._worker(workflows, None, concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s)
+        return self._worker(
+            workflows, None, concurrency=concurrency, prefix=prefix, ttl_s=ttl_s, grace_s=grace_s, strict=strict
+        )
 
     def runs(
         self,

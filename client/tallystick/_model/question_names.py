@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from tallystick._model.digests import digest_of
@@ -11,6 +12,7 @@ ANSWERED_SEQ: Final = 2
 """The log of a question has the question, and then the answer."""
 
 _PART_CHARS: Final = 8
+_HOLD: Final = re.compile(r"[0-9a-f]{8}\.held\.[0-9a-f]{8}")
 
 
 def questions_prefix(agent: str) -> str:
@@ -26,3 +28,13 @@ def id_prefix(token: str) -> str:
 def id_in_workflow(token: str, call: str) -> str:
     """Return the id of the question whose answer such a run stores under the name `call`."""
     return id_prefix(token) + digest_of(call)[:_PART_CHARS]
+
+
+def id_of_hold(token: str, note: str) -> str:
+    """Return the id of the question by which a person decides about a held run."""
+    return f"{id_prefix(token)}.held.{digest_of(note)[:_PART_CHARS]}"
+
+
+def is_hold(question_id: str) -> bool:
+    """Return whether this is such an id."""
+    return _HOLD.fullmatch(question_id) is not None

@@ -109,7 +109,8 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         identity = to_json([args, {name: value for name, value in options.items() if name != "timeout_s"}])
         return from_json(
-            _result_type(write), await found[0].run.record(found[1], f"agent.{write.__name__}", identity, once)
+            _result_type(write),
+            await found[0].run.record(found[1], f"agent.{write.__name__}", identity, once, target=agent.name),
         )
 
     return recorded

@@ -39,6 +39,7 @@ class ChildCall:
         self._is_holding = False
         self._types = Types(without_partial(function))
         self._call = Call(scope.caller(), CHILD + agent[1], digest_of([scope.inside, list(agent), identity]))
+        self._call.effect = digest_of([*agent, function_name(function)])
 
     async def recall(self) -> tuple[str, object] | None:
         """Return the name and the result of the child's run if it has finished. Raise its error if it has failed."""

@@ -17,6 +17,9 @@ from typing import Final
 
 from tallystick.runs.log import RunLog
 
+SKIPPABLE: Final = "skippable"
+"""Stands for the effect of a call inside a step that is itself made in a block of `done()`."""
+
 
 @dataclass(frozen=True, slots=True)
 class Origin:
@@ -28,6 +31,8 @@ class Origin:
         module: full name of the module of the step's function.
         run_module: the same for the run's function.
         within: the steps of other functions for which `done()` had said no before, as `FUNCTION:STEP,...` in digests.
+        outer: digests of the names of the steps that it was made in, with commas between them.
+        effect: as in `Call`.
     """
 
     made_for: str = ""
@@ -35,6 +40,17 @@ class Origin:
     module: str = ""
     run_module: str = ""
     within: str = ""
+    outer: str = ""
+    effect: str = ""
+
+    @property
+    def outer_ids(self) -> list[str]:
+        return self.outer.split(",") if self.outer else []
+
+    @property
+    def is_skippable(self) -> bool:
+        """Whether `done()` may make a later execution skip the call."""
+        return bool(self.made_for or self.within) or self.effect == SKIPPABLE
 
     @property
     def cause(self) -> str:
@@ -42,8 +58,10 @@ class Origin:
         return " ".join(f"{name}={value}" for name, value in zip(_FIELDS, _values_of(self), strict=True) if value)
 
     @classmethod
-    def of(cls, cause: str) -> Origin:
+    def of(cls, cause: str | None) -> Origin:
         """Return the origin in a cause. Those that 0.2.0 wrote have none."""
+        if cause is None:
+            return _COMPACTED
         found = dict(word.partition("=")[::2] for word in cause.split())
         return cls(*(found.get(name, "") for name in _FIELDS))
 
@@ -122,8 +140,7 @@ class Origins:
 
     async def at(self, seq: int) -> Origin:
         """Return the origin in an entry of the log."""
-        cause = await self._log.cause(seq)
-        return _COMPACTED if cause is None else Origin.of(cause)
+        return Origin.of((await self._log.causes([seq])).get(seq))
 
     async def read(self, digest: str) -> Callable[[int], Origin]:
         """Return the origins of the calls with a digest, by their count."""

@@ -32,6 +32,9 @@ ASK: Final = "ask"
 CHILD: Final = "run/"
 """What stands for FUNCTION, or begins it, in the names of notes, questions and child runs."""
 
+IDENTIFIED: Final = "by."
+"""The first part of `Call.effect` for a step with `identified_by`."""
+
 FIRST_RUN: Final = 99_999_999
 """The number of the first run. Each later one has the number below."""
 
@@ -193,7 +196,12 @@ def call_name(run: str, label: str, call: str, count: int) -> str:
         label: name of the step or its function. Only its last characters are shown: `call` stands for all of it.
         call: digest of function, arguments and outer step.
     """
-    return f"{run}:{_UNFIT.sub('-', label)[-LABEL_CHARS:]}:{call}:{count}"
+    return f"{run}:{stored_label(label)}:{call}:{count}"
+
+
+def stored_label(label: str) -> str:
+    """Return a label as it stands in the names of calls."""
+    return _UNFIT.sub("-", label)[-LABEL_CHARS:]
 
 
 def call_parts(name: str) -> tuple[str, str, int]:

@@ -42,6 +42,8 @@ _LONGEST_MS: Final = 2**32 - 1
 _NOT_OURS: Final = frozenset({Reason.STEP_CONFLICT, Reason.STEP_NOT_FOUND, Reason.AGENT_NOT_FOUND})
 """A delayed write under the same lease has changed the step, or the node has ignored `begins`."""
 
+_READ_TOGETHER: Final = 200
+
 Effect: TypeAlias = "Callable[[str], Awaitable[JSON]]"
 """The side effect of a step, with the parameter `effect_key`."""
 
@@ -100,7 +102,7 @@ class RunLog(Protocol):
             repeats: also run it if it failed, or if its outcome is unknown. Otherwise raise `Conflict`.
             arguments: recorded before the effect, for `find`.
             change: changes the state in the entry that completes the step.
-            cause: that of its entries, unless it has `arguments`.
+            cause: that of its entries.
             may_defer: the step belongs to this run, and its effect needs no key, so its begin can go with its end.
             shown: the arguments for its preview.
         """
@@ -108,8 +110,8 @@ class RunLog(Protocol):
     async def store_begin(self, name: str) -> None:
         """Store the begin of a running step, if that was deferred."""
 
-    async def cause(self, seq: int) -> str | None:
-        """Return the cause of an entry; None if retention has removed it."""
+    async def causes(self, seqs: Sequence[int]) -> dict[int, str]:
+        """Return the causes of the entries at these ascending seqs, but for those that retention has removed."""
 
     async def state(self) -> JSON:
         """Return the agent's state."""
@@ -225,8 +227,8 @@ class AgentLog:
             last_seq = writer.likely_seq() if is_supported else None
             if last_seq is not None and (call := self._arguments.with_begin(name, arguments, last_seq)):
                 with suppress(LogHasMovedError), writer.adding(name, StepExtras(preview, call[0], last_seq)):
-                    return await self._in_two_commits(name, effect, repeats, change, call[1])
-            cause = await self._arguments.record(name, arguments)
+                    return await self._in_two_commits(name, effect, repeats, change, f"{call[1]} {cause}".rstrip())
+            cause = f"{await self._arguments.record(name, arguments)} {cause}".rstrip()
             return await self._in_two_commits(name, effect, repeats, change, cause)
 
     def _note_attempt(self, name: str) -> bool:
@@ -314,13 +316,16 @@ class AgentLog:
                 raise
         return found
 
-    async def cause(self, seq: int) -> str | None:
-        """Return the cause of an entry; None if retention has removed it."""
-        with suppress(Compacted):
-            entries = [each async for each in self.agent.log(after_seq=seq - 1, limit=1)]
-            if entries and entries[0].seq == seq:  # With `after_seq=0`, the log begins at its oldest retained entry.
-                return entries[0].cause
-        return None
+    async def causes(self, seqs: Sequence[int]) -> dict[int, str]:
+        """Return the causes of the entries at these ascending seqs, but for those that retention has removed."""
+        causes: dict[int, str] = {}
+        for at, seq in enumerate(seqs):
+            if seq not in causes:
+                last = max(each for each in seqs[at : at + _READ_TOGETHER] if each < seq + _READ_TOGETHER)
+                with suppress(Compacted):
+                    entries = self.agent.log(after_seq=seq - 1, limit=last - seq + 1)
+                    causes |= {each.seq: each.cause async for each in entries}
+        return causes
 
     async def state(self) -> JSON:
         """Return the agent's state, in the schema version of the program."""

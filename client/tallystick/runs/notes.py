@@ -20,8 +20,13 @@ WAIT: Final = "wait"
 OBJECT: Final = "object"
 ASKED: Final = "asked"
 CANCELLED: Final = "cancelled"
+DIVERGED: Final = "diverged"
+KEPT: Final = "kept"
+HELD: Final = "held"
 _FORGOTTEN: Final = "forgotten"
-_KINDS: Final = {NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, ASKED, CANCELLED, _FORGOTTEN)}
+_KINDS: Final = {
+    NOTE + kind: kind for kind in (FAILURE, WAIT, OBJECT, ASKED, CANCELLED, DIVERGED, KEPT, HELD, _FORGOTTEN)
+}
 
 
 @dataclass(slots=True, eq=False)
@@ -74,6 +79,10 @@ class Notes:
         """Return a note, or None."""
         return self._notes.get((kind, key))
 
+    def of_kind(self, kind: str) -> list[Note]:
+        """Return the notes of a kind."""
+        return [note for note in self._notes.values() if note.kind == kind]
+
     def named(self, names: Collection[str]) -> list[Note]:
         """Return those of these notes that still hold."""
         return [note for note in self._notes.values() if note.name in names]
@@ -95,9 +104,14 @@ class Notes:
 
     async def forget(self, notes: Iterable[Note]) -> None:
         """Withdraw notes, all in one entry."""
-        if names := self.drop(notes):
+        if (withdrawal := self.withdraw(notes)) is not None:
             async with self._writing:
-                await self._write(self.add(_FORGOTTEN, digest_of(list(names)), {"names": names}))
+                await self._write(withdrawal)
+
+    def withdraw(self, notes: Iterable[Note]) -> Note | None:
+        """Do the same, but leave that entry to the next call of `write`."""
+        names = self.drop(notes)
+        return self.add(_FORGOTTEN, digest_of(list(names)), {"names": names}) if names else None
 
     def drop(self, notes: Iterable[Note]) -> list[str]:
         """Stop using notes. Return the names that a later note must list under "names" to withdraw them."""

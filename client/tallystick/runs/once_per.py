@@ -55,29 +55,9 @@ class OnceSteps:
 
     def make(self, call: Call, step_call: StepCall, invoke: Invoke) -> Awaitable[JSON]:
         """Make a call that has no outcome yet, and store its result."""
-        return (self._make_keyed if step_call.step.takes_key else self._make_unkeyed)(call, step_call, invoke)
-
-    async def _make_keyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
-        """Run a step whose service recognizes its key, so it can be repeated.
-
-        If an earlier run began it with other arguments, these come first: the service may know them. They alternate
-        with the new ones, since it may also have refused them.
-        """
-        variants, earlier = [step_call], call.found.arguments if call.found is not None else None
-        if earlier is not None and digest_of(dict(earlier)) != step_call.digest:
-            variants.insert(0, step_call.with_given(earlier))
-
-        async def attempt(number: int) -> JSON:
-            current = variants[number % len(variants)]
-            try:
-                return await self._replay.attempt(call, current, invoke, keeps_arguments=True)
-            except GiveUp:
-                if current is step_call:
-                    raise
-            variants.remove(current)  # Nothing has happened with the old arguments, and the new ones may be accepted.
-            return await self._replay.attempt(call, step_call, invoke, keeps_arguments=True)
-
-        return await self._replay.with_retries(step_call.step, attempt)
+        if step_call.step.takes_key:
+            return make_with_first_arguments(self._replay, call, step_call, invoke)
+        return self._make_unkeyed(call, step_call, invoke)
 
     async def _make_unkeyed(self, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
         """Run a step whose service has no keys. If it may have happened, a person says whether it did."""
@@ -97,3 +77,26 @@ class OnceSteps:
         if await self._asking.has_happened(call, unknown):
             return await self._replay.log.step(name, returning(None), repeats=True)
         return await self._replay.attempt(call, step_call, invoke)
+
+
+async def make_with_first_arguments(replay: Replay, call: Call, step_call: StepCall, invoke: Invoke) -> JSON:
+    """Run a step whose service recognizes its key, so it can be repeated.
+
+    If an earlier execution began it with other arguments, these come first: the service may know them. They alternate
+    with the new ones, since it may also have refused them.
+    """
+    variants, earlier = [step_call], call.found.arguments if call.found is not None else None
+    if earlier is not None and digest_of(dict(earlier)) != step_call.digest:
+        variants.insert(0, step_call.with_given(earlier))
+
+    async def attempt(number: int) -> JSON:
+        current = variants[number % len(variants)]
+        try:
+            return await replay.attempt(call, current, invoke, keeps_arguments=True)
+        except GiveUp:
+            if current is step_call:
+                raise
+        variants.remove(current)  # Nothing has happened with the old arguments, and the new ones may be accepted.
+        return await replay.attempt(call, step_call, invoke, keeps_arguments=True)
+
+    return await replay.with_retries(step_call.step, attempt)

@@ -309,7 +309,7 @@ class Questions:
         raise NotFound(f"agent {agent!r} has no question with the id {question_id!r}", reason=Reason.QUESTION_NOT_FOUND)
 
     async def _store_and_wait(self, question: Question, timeout_s: float | None) -> JSON:
-        await self._store(question)
+        await self.store(question)
         logger.warning("agent %s has a question; answer it with: %s", question.agent, self._command(question))
         try:
             return await self.wait(question.agent, question.id, timeout_s)
@@ -318,7 +318,7 @@ class Questions:
             mark_final(error)
             raise error from None
 
-    async def _store(self, question: Question) -> None:
+    async def store(self, question: Question) -> None:
         """Store a question, unless it is stored.
 
         Raises:

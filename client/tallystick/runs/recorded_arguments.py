@@ -135,7 +135,7 @@ class CallArguments:
         else:
             if not cause.startswith(_CAUSE):
                 return None
-            recorded = await self._load(int(cause.removeprefix(_CAUSE)))
+            recorded = await self._load(int(cause.removeprefix(_CAUSE).split()[0]))
         if recorded is None:
             logger.warning(
                 "agent %s repeats step %s with its present arguments, because those that it began with can no longer "

@@ -5,7 +5,7 @@ Each call of a run takes the path of `Replay.call`, whether it is a step, a ques
 1. Identify it. Its name has its function, its arguments and a count, but not its position, so new code finds it too.
 2. Look up what an earlier execution has stored under that name.
 3. If that is a result or a failure, wait until the outcomes that were stored before it have returned, and return it.
-4. Otherwise make the call. A step gets several attempts.
+4. Otherwise make the call, after checking that it repeats no stored effect. A step gets several attempts.
 5. Store the result, or the last attempt's error, before the code sees it.
 
 A call that is cancelled or killed stores no outcome, so the next execution makes it again. A workflow also has to be
@@ -29,14 +29,17 @@ from tallystick._model.log import Operation
 from tallystick.errors import TallystickError
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs import pitfalls
-from tallystick.runs.equal_calls import Origin, Origins
+from tallystick.runs.divergence import Divergence
+from tallystick.runs.equal_calls import SKIPPABLE, Origin, Origins
+from tallystick.runs.former_calls import find_former
 from tallystick.runs.identity import call_name, call_parts
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
-from tallystick.runs.notes import FAILURE, WAIT, Note, Notes
+from tallystick.runs.notes import FAILURE, KEPT, WAIT, Note, Notes
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
 from tallystick.runs.step_function import EFFECT_KEY, StepCall, StepFunction
+from tallystick.runs.stored_calls import StoredCalls
 from tallystick.runs.stored_errors import rebuilt_error, stored_error
 
 if TYPE_CHECKING:
@@ -44,6 +47,9 @@ if TYPE_CHECKING:
 
 Invoke: TypeAlias = "Callable[[StepCall, Scope, Mapping[str, object]], Awaitable[JSON]]"
 """Calls the function of a step with the parameters that the run fills, and returns the result as JSON."""
+
+_OUTER_STEPS: Final = 32
+"""The origin of a call names this many of the steps around it, from the outside in."""
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +63,8 @@ class Call:
         name: that of its stored step. The caller sets it only for a step that outlives the run.
         is_poll: it only looks whether a question has an answer.
         module, twins: the module of its function, and others that have a function of the same stored name.
+        step: the function and the arguments of a step without `once_per`.
+        effect: "" if the call may be repeated with other arguments. Otherwise it stands for what the call acts on.
         count: distinguishes it from equal calls.
         key: that of its notes. Each wait for one question has its own.
         found, failure: its stored step, and the note of its failure.
@@ -74,6 +82,8 @@ class Call:
     is_poll: bool = False
     module: str = ""
     twins: frozenset[str] = frozenset()
+    step: StepCall | None = None
+    effect: str = ""
 
     count: int = 0
     key: str = ""
@@ -156,6 +166,8 @@ class Replay:
         self.log: Final = log
         self.notes: Final = Notes(run, log)
         self.origins: Final = Origins(log)
+        self.stored: Final = StoredCalls(log)
+        self.divergence: Final = Divergence(agent, self.stored, self.notes, log)
         self.cause: Final = Origin(run_module=module).cause
         self.control: Control | None = None
         self._agent, self._module = agent, module
@@ -165,6 +177,7 @@ class Replay:
 
     async def load(self, steps: Sequence[EarlierStep]) -> None:
         """Learn what earlier executions have stored."""
+        self.stored.load(steps)
         for step in steps:
             _, digest, count = call_parts(step.name)
             self.origins.add(digest, count, step.begun_seq)
@@ -209,6 +222,10 @@ class Replay:
                 await self._look_up(call)
             if control:
                 await control.admit(call)
+            if call.effect and self.stored.by_name and not (call.has_outcome or call.name in self.stored.by_name):
+                await self._check_new_effect(call)
+            if scope.inside and call.name.startswith(self.run_name):
+                self.stored.add_inner(call.name, Origin.of(call.cause))
             if not call.has_outcome:
                 call.began = scope.order.now()
                 return
@@ -250,21 +267,33 @@ class Replay:
     # Identify it, and look it up
 
     async def _identify(self, call: Call) -> None:
-        """Equal calls are counted, so each happens. Calls inside a step belong to it, and each attempt counts anew."""
+        """Equal calls are counted, so each happens. Calls inside a step count from 1 in each attempt."""
         caller, scope = call.caller, call.caller.scope
         count = call.count or scope.open_questions.pop((call.digest, caller.made_for), 0)
         if not count and (scope.asked_done or call.twins):
             count = await scope.counts.choose(call.digest, caller.wanted(call.twins), self.origins)
-        call.count = count = count or scope.counts.next(call.digest)
+        call.count = count or scope.counts.next(call.digest)
+        if call.step and self.stored.by_name and (former := await find_former(call, self.run_name, self.stored)):
+            _, call.digest, call.count = call_parts(former.name)
+        count = call.count
         if caller.made_for:
             _check_asked_ahead(call)
         site = caller.site if caller.made_for or caller.within else ""
-        origin = Origin(caller.made_for, site, call.module, self._module, caller.within)
+        outer = ",".join([each.id for each in scope.chain[1 : 1 + _OUTER_STEPS]])
+        effect = SKIPPABLE if call.effect and scope.is_skippable else call.effect
+        origin = Origin(caller.made_for, site, call.module, self._module, caller.within, outer, effect)
         if scope.inside and (caller.made_for or caller.within):  # The next attempt at the outer step needs it.
             self.origins.add(call.digest, count, origin)
         wait = scope.counts.next(f"{call.digest}:{count}") if call.is_question else 1
         call.name = call.name or call_name(self.run_name, call.label, call.digest, count)
         call.key, call.cause = digest_of([call.digest, count, wait]), origin.cause
+        if call.effect and (kept := self.notes.get(KEPT, digest_of(call.name))):
+            call.name = kept.value["stored"]
+        scope.record_call(call.name)
+        if (stored := self.stored.by_name.get(call.name)) is not None:
+            self.divergence.asked_for(stored)
+        elif call.step and not self.divergence.first_new:
+            self.divergence.first_new = call.label
 
     async def _look_up(self, call: Call) -> None:
         if outer := call.caller.scope.inside:
@@ -276,6 +305,14 @@ class Replay:
             call.found, call.outcome_seq = await self.log.find(call.name), self._completed.get(call.name, 0)
 
     # Make it, and store its outcome
+
+    async def _check_new_effect(self, call: Call) -> None:
+        if await self.divergence.check(call):  # It has waited, and a person may have given it another name.
+            if self.control:
+                self.control.call_is_identified(call)
+            await self._look_up(call)
+            if self.control:
+                await self.control.admit(call)
 
     async def with_retries(self, step: StepFunction, attempt: Callable[[int], Awaitable[JSON]]) -> JSON:
         """Return the result of the first attempt (0, 1, ...) that succeeds, or raise the error of the last one."""
@@ -311,7 +348,7 @@ class Replay:
             if has_state:
                 state = StepState(await self.log.state(), step.types, self._spare_copies)
                 filled[STATE] = state.value
-            inner = Scope(scope.run, call.name, has_state=has_state or scope.has_state)
+            inner = Scope(scope.run, call.name, call.caller, has_state=has_state or scope.has_state)
             result = await self._call_function(call, inner, lambda: invoke(step_call, inner, filled))
             if has_state:
                 changes = state.operations(self._guard)

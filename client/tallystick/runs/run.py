@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Final, cast
 
 from tallystick._inspection.stacks import calling_line
+from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util.caller_thread import Submit, run_with_callbacks, running_loop
 from tallystick.causality.read_tracker import caller_thread
+from tallystick.errors import Invalid
 from tallystick.runs import pitfalls
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import (
+    IDENTIFIED,
     call_digest,
     former_name,
     module_name,
     twin_modules,
 )
-from tallystick.runs.once_per import OnceSteps
+from tallystick.runs.once_per import OnceSteps, make_with_first_arguments
 from tallystick.runs.replay import Call, Invoke, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.scope import CURRENT, Caller, Scope, outside_runs
@@ -60,6 +63,7 @@ class Run:
         self.threads: Final[dict[object, int]] = {}
         self.has_ended = False
         self._once = OnceSteps(replay, asking)
+        self._counted_steps: set[tuple[Scope, str]] = set()
         self._has_steps = False
         self._own_use = ""
         self._has_state = asyncio.Lock()
@@ -112,23 +116,45 @@ class Run:
                 try:
                     if step.once_per:
                         return await self._once.make(call, step_call, invoke)
+                    if step.takes_key and step.identified_by is not None:
+                        if call.name in replay.stored.by_name:
+                            call.found = await replay.log.find(call.name)
+                        return await make_with_first_arguments(replay, call, step_call, invoke)
                     return await replay.with_retries(step, lambda _: replay.attempt(call, step_call, invoke))
                 except GiveUp as given_up:
                     error = given_up.error
                 raise error
 
         describe = self._once.describe if step.once_per else self._describe
-        return await replay.call(describe(caller, step_call), make)
+        with self._alone(caller.scope, step.label) if step.identified_by == () else nullcontext():
+            return await replay.call(describe(caller, step_call), make)
 
-    def _describe(self, caller: Caller, call: StepCall) -> Call:
-        step, inside = call.step, caller.scope.inside
-        if step.name is not None:
-            return Call(caller, step.label, call_digest(step.label, inside, call.given))
-        label = step.label
-        if (former := former_name(step.function)) and self.replay.origins.has(call_digest(former, inside, call.given)):
-            label = former
-        digest = call_digest(label, inside, call.given)
-        return Call(caller, label, digest, module=module_name(step.function), twins=twin_modules(step.function))
+    @contextmanager
+    def _alone(self, scope: Scope, label: str) -> Iterator[None]:
+        """Refuse calls that overlap and that only their order tells apart, since that order is chance."""
+        if (scope, label) in self._counted_steps:
+            raise Invalid(
+                f"step {label} has identified_by=() and is called while its earlier call is still running, so a replay "
+                "could swap their results. Name a parameter that tells the calls apart in identified_by",
+                metadata={"step": label},
+            )
+        self._counted_steps.add((scope, label))
+        try:
+            yield
+        finally:
+            self._counted_steps.remove((scope, label))
+
+    def _describe(self, caller: Caller, step_call: StepCall) -> Call:
+        step, inside, identity = step_call.step, caller.scope.inside, step_call.identity
+        call = Call(caller, step.label, call_digest(step.label, inside, identity), step=step_call)
+        if step.takes_key:
+            call.effect = "step" if step.identified_by is None else IDENTIFIED + digest_of([*step.identified_by])
+        if step.name is None:
+            call.module, call.twins = module_name(step.function), twin_modules(step.function)
+            former = former_name(step.function)
+            if former and self.replay.origins.has(digest := call_digest(former, inside, identity)):
+                call.label, call.digest = former, digest
+        return call
 
     def is_done_from_thread(self, scope: Scope, step: StepFunction, values: tuple[object, ...]) -> bool:
         """Do the same as `is_done`, on another thread than that of the event loop."""
@@ -157,12 +183,15 @@ class Run:
 
     # Other calls
 
-    async def record(self, scope: Scope, label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]]) -> JSON:
+    async def record(
+        self, scope: Scope, label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]], *, target: JSON = None
+    ) -> JSON:
         """Make a call of the client once in this run, and return its kept result in later executions.
 
         Args:
             identity: distinguishes it from other calls with this label.
             effect: gets a key that is the same in every execution. It must be safe to repeat with that.
+            target: what the call acts on, if it must not be repeated with other arguments unnoticed.
         """
         self.check_running()
         calling_loop = asyncio.get_running_loop()
@@ -170,11 +199,14 @@ class Run:
         async def keyed(effect_key: str) -> JSON:
             return await _on_loop(calling_loop, lambda: effect(effect_key))
 
-        return await self.call(scope, label, identity, lambda call: self.replay.store(call, keyed))
+        return await self.call(scope, label, identity, lambda call: self.replay.store(call, keyed), target)
 
-    async def call(self, scope: Scope, label: str, identity: JSON, make: Callable[[Call], Awaitable[JSON]]) -> JSON:
+    async def call(
+        self, scope: Scope, label: str, identity: JSON, make: Callable[[Call], Awaitable[JSON]], target: JSON = None
+    ) -> JSON:
         """Do `Replay.call` on the run's event loop. The code may have used another blocking client."""
         call = Call(scope.caller(), label, call_digest(label, scope.inside, identity))
+        call.effect = "" if target is None else digest_of(target)
         return await _on_loop(self.loop, lambda: self.replay.call(call, make))
 
     async def ask(
@@ -199,12 +231,14 @@ class Run:
             raise RuntimeError("the run has ended: wait for its threads and tasks before its function returns")
 
 
-async def recorded(label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]]) -> JSON:
+async def recorded(
+    label: str, identity: JSON, effect: Callable[[str], Awaitable[JSON]], *, target: JSON = None
+) -> JSON:
     """Do the same as `Run.record` for the run of the calling code. Without a run, the effect gets the key ""."""
     scope = CURRENT.get()
     if scope is None or scope.run.has_ended:
         return await effect("")
-    return await scope.run.record(scope, label, identity, effect)
+    return await scope.run.record(scope, label, identity, effect, target=target)
 
 
 async def _on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[JSON]]) -> JSON:

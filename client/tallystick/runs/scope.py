@@ -24,6 +24,7 @@ from tallystick.runs.failures import Failures
 
 if TYPE_CHECKING:
     from tallystick.runs.run import Run
+    from tallystick.runs.stored_calls import StoredCall
 
 _DONE_ANSWERS: Final = 5
 """A task keeps the last answer of `done()` for at most this many functions."""
@@ -47,6 +48,10 @@ class Scope:
 
     Attributes:
         inside: name of the step that the code belongs to; "" for the run itself.
+        id: the digest of that name.
+        asked: the digests of the names of the calls that were made in it, at any depth.
+        unasked: by label, the stored calls that it may yet ask for.
+        is_skippable: its step, or one around it, was called in a block of `done()`.
         has_state: the step, or one around it, has the agent's state as a parameter.
         open_questions: the counts of the questions whose last wait timed out, by digest and by what they are for.
         asked_done: digests of the steps about which `done()` was asked.
@@ -55,9 +60,14 @@ class Scope:
         attempt: in a workflow, the number of the step's attempt; 0 for the run itself.
     """
 
-    def __init__(self, run: Run, inside: str = "", *, has_state: bool = False) -> None:
+    def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
         self.run: Final = run
         self.inside: Final = inside
+        self.id: Final = inside and digest_of(inside)
+        self._outer: Final[tuple[Scope, ...]] = caller.scope.chain if caller else ()
+        self.asked: Final[set[str]] = set()
+        self.unasked: Final[dict[str, list[StoredCall]]] = {}
+        self.is_skippable: bool = bool(caller and (caller.made_for or caller.within or caller.scope.is_skippable))
         self.has_state: Final = has_state
         self.counts: Final = Counts()
         self.order: Final = ResultOrder()
@@ -67,6 +77,17 @@ class Scope:
         self.asked_ahead = ""
         self.cancelled = ""
         self.attempt = 0
+
+    @property
+    def chain(self) -> tuple[Scope, ...]:
+        """The scopes from that of the run down to this one."""
+        return (*self._outer, self)
+
+    def record_call(self, name: str) -> None:
+        """Record that the code has asked for the call with this name."""
+        call_id = digest_of(name)
+        for scope in self.chain:
+            scope.asked.add(call_id)
 
     def entered(self) -> AbstractContextManager[None]:
         """Make this the scope of the code in the block."""
@@ -78,6 +99,8 @@ class Scope:
         The earlier answers about other functions stay known, since this one may be asked inside their blocks.
         """
         self.asked_done.add(digest_of(step))
+        if is_done:  # The code has no reason to ask for the calls inside that step.
+            self.record_call(step)
         scope, answers = _LAST_DONE.get() or (None, ())
         around = takewhile(lambda each: each.label != label, answers if scope is self else ())
         _LAST_DONE.set((self, (*around, _DoneAnswer(label, digest_of(step), is_done))[-_DONE_ANSWERS:]))

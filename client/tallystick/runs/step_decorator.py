@@ -76,6 +76,7 @@ def step(
     *,
     name: str | None = None,
     once_per: str | Sequence[str] = (),
+    identified_by: str | Sequence[str] | None = None,
     attempts: int | None = None,
     retry_on: RetryOn | None = None,
     backoff: Backoff = FIRST_PAUSE_S,
@@ -89,6 +90,7 @@ def step(
     *,
     name: str | None = None,
     once_per: str | Sequence[str] = (),
+    identified_by: str | Sequence[str] | None = None,
     attempts: int | None = None,
     retry_on: RetryOn | None = None,
     backoff: Backoff = FIRST_PAUSE_S,
@@ -127,6 +129,9 @@ def step(
             its runs. This option needs `name`. In the example, `send.done(7)` returns whether ticket 7 has been
             answered. If the function has no `effect_key`, it is called only once, and after an interrupted or failed
             call a person is asked whether the effect has happened.
+        identified_by: The parameters that identify a call within a run; by default, all of them do. The others may
+            change between replays, as a prompt does with a deploy, and need not be JSON. With `()`, calls are known
+            only as the first, second and third, so they must not overlap.
         attempts: How often a failing call is tried. The default is 5, or 1 for a step that has `once_per` but neither
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
@@ -145,7 +150,11 @@ def step(
         if not callable(target):
             raise Invalid("step decorates a function", metadata={"field": "function"})
         retry = RetryPolicy(retry_on=retry_on, backoff=backoff, timeout_s=timeout_s)
-        return _wrap(step_function(target, name=name, once_per=once_per, attempts=attempts, retry=retry))
+        return _wrap(
+            step_function(
+                target, name=name, once_per=once_per, attempts=attempts, retry=retry, identified_by=identified_by
+            )
+        )
 
     return decorate if function is None else decorate(function)
 

@@ -7,7 +7,7 @@ The parameters `effect_key` and `state` are filled by the run. They are no part 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
@@ -42,6 +42,7 @@ class StepFunction:
     Attributes:
         label: its name in the names of its steps.
         once_per: parameters that name a call that happens once for the agent's life.
+        identified_by: the parameters that identify a call in a run; None for all.
         accepts: its signature without the parameters that the run fills.
     """
 
@@ -49,6 +50,7 @@ class StepFunction:
     label: str
     name: str | None
     once_per: tuple[str, ...]
+    identified_by: tuple[str, ...] | None
     retry: RetryPolicy
     signature: inspect.Signature
     accepts: inspect.Signature
@@ -79,16 +81,24 @@ class StepFunction:
         bound = self._bind(args, kwargs)
         passed = set(bound.arguments)
         bound.apply_defaults()
-        given = {}
-        for name, value in bound.arguments.items():
-            if name == self.owner_parameter:
-                continue
-            try:
-                given[name] = self._to_json(name, value)
-            except Invalid:
-                if name in passed:  # Otherwise it is a default such as the marker NOT_GIVEN, which says nothing.
-                    raise
-        return StepCall(self, bound.arguments, given)
+        # A default such as the marker NOT_GIVEN says nothing, and need not be JSON.
+        required = passed if self.identified_by is None else passed & set(self.identified_by)
+        names = None if self.takes_key else self.identified_by  # With a key, the others are stored for a repetition.
+        return StepCall(self, bound.arguments, self.as_json(bound.arguments, names, required))
+
+    def as_json(
+        self, arguments: Mapping[str, object], names: Collection[str] | None, required: Collection[str] = ()
+    ) -> dict[str, JSON]:
+        """Return the arguments with these names, or all, as JSON. Unless required, one that is no JSON is left out."""
+        given, owner = {}, self.owner_parameter
+        for name, value in arguments.items():
+            if name != owner and (names is None or name in names):
+                try:
+                    given[name] = self._to_json(name, value)
+                except Exception:  # The serializer of a framework's object may raise anything.
+                    if name in required:
+                        raise
+        return given
 
     @property
     def owner_parameter(self) -> str | None:
@@ -117,7 +127,10 @@ class StepFunction:
         try:
             return argument_json(value)
         except Invalid as error:
-            text = f"{self.label}: the argument {name!r}: {error.message}. Connections belong into globals or closures"
+            text = (
+                f"{self.label}: the argument {name!r}: {error.message}. Connections belong into globals. You can also "
+                "name the other parameters in identified_by, and then this one need not be JSON"
+            )
             if _is_agent(value):
                 text = (
                     f"{self.label}: the argument {name!r} is an agent, but a step's arguments must be JSON. Define the "
@@ -143,6 +156,12 @@ class StepCall:
     def digest(self) -> str:
         """Digest of the arguments."""
         return digest_of(self.given)
+
+    @property
+    def identity(self) -> dict[str, JSON]:
+        """The arguments that identify it in a run."""
+        names = self.step.identified_by
+        return self.given if names is None else {name: self.given[name] for name in names if name in self.given}
 
     def once_name(self) -> str:
         """Return the name of a step that happens once."""
@@ -270,6 +289,7 @@ def step_function(
     once_per: str | Sequence[str],
     attempts: int | None,
     retry: RetryPolicy = _USUAL_RETRY,
+    identified_by: str | Sequence[str] | None = None,
 ) -> StepFunction:
     """Check a function and its options, and return it as a step.
 
@@ -286,6 +306,7 @@ def step_function(
         attempts = 1  # Nothing would recognize a second call.
     if attempts is not None:
         retry = replace(retry, attempts=attempts)
+    identifying = None if identified_by is None else _identifying(identified_by, signature, label, per)
     _check(function, signature, label, name, per, retry)
     accepts = [each for key, each in signature.parameters.items() if key not in _FILLED]
     return StepFunction(
@@ -293,11 +314,26 @@ def step_function(
         label=label,
         name=name,
         once_per=per,
+        identified_by=identifying,
         retry=retry,
         signature=signature,
         accepts=signature.replace(parameters=accepts),
         types=Types(function),
     )
+
+
+def _identifying(
+    given: str | Sequence[str], signature: inspect.Signature, label: str, once_per: Sequence[str]
+) -> tuple[str, ...]:
+    names = tuple(given) if isinstance(given, list | tuple | set | frozenset) else (given,)
+    if once_per:
+        raise _refused(label, "has both once_per and identified_by. Keep once_per, which identifies its calls already")
+    for name in names:
+        if not isinstance(name, str) or name not in signature.parameters:
+            raise _refused(label, f"has no parameter {name!r}, which identified_by names")
+        if name in _FILLED | _OWNERS:
+            raise _refused(label, f"cannot be identified by {name}. Name a parameter that its caller passes")
+    return tuple(sorted(map(str, set(names))))
 
 
 def _check(

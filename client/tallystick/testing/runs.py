@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from random import Random
@@ -206,8 +206,8 @@ class _Memory:
     async def store_begin(self, name: str) -> None:
         """Begins are not stored."""
 
-    async def cause(self, seq: int) -> str | None:  # noqa: ARG002 - as of `RunLog`
-        return None  # A test has no earlier execution.
+    async def causes(self, seqs: Sequence[int]) -> dict[int, str]:  # noqa: ARG002 - as of `RunLog`
+        return {}  # A test has no earlier execution.
 
     async def state(self) -> JSON:
         return decode(encode(self._state))

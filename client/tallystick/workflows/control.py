@@ -84,8 +84,11 @@ class WorkflowControl:
 
     async def attempt(self, call: Call, scope: Scope, function: Callable[[], Awaitable[JSON]]) -> JSON:
         self._begin_attempt(scope, int(call.found is not None))
-        with self._suspension.in_step(is_thread=call.caller.is_thread):
-            result = await function()
+        try:
+            with self._suspension.in_step(scope, is_thread=call.caller.is_thread):
+                result = await function()
+        finally:
+            await self._suspension.check_not_held(scope)
         await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
         await self._suspension.check_not_over()
         return result

@@ -27,7 +27,6 @@ from tallystick.runs.asking import Asking
 from tallystick.runs.identity import NOTE
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
-from tallystick.runs.questions import Questions
 from tallystick.runs.replay import Call, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
@@ -38,6 +37,7 @@ from tallystick.v1 import workflow_pb2
 from tallystick.workflows.cancellation import Cancellation, is_cancel
 from tallystick.workflows.code import Code
 from tallystick.workflows.control import WorkflowControl
+from tallystick.workflows.hold import Hold
 from tallystick.workflows.output import Output, OutputWriter
 from tallystick.workflows.store import Duration
 from tallystick.workflows.suspension import Suspension
@@ -87,6 +87,8 @@ class Execution:
         writer: OutputWriter,
         blocking: Blocking | None,
         on_change: Callable[[], None],
+        *,
+        is_strict: bool = False,
     ) -> None:
         agent = log.agent
         self.store: Final = writer.store
@@ -94,11 +96,11 @@ class Execution:
         self.number: Final = stored.number
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
-        self.is_strict: Final = workflow.strict
+        self.is_strict: Final = is_strict or workflow.strict
         self.is_end_stored = False
         self._calls: ClientCalls = self.store.calls
         self._agent_log = log
-        self._people = Questions(self._calls, agent.namespace, agent.client.agent)
+        self._people = self.store.questions
         self._stored, self._workflow, self._agent, self._lease = stored, workflow, agent, lease
         self._blocking = blocking
         self._oldest_read: int | None = None
@@ -116,7 +118,9 @@ class Execution:
         parts = self._code, self.suspension, self.cancellation
         self.waits: Final[Waits] = Waits(self.run, stored, self.store, self._people, lease, *parts)
         self.control: Final = WorkflowControl(stored, self.store, self._agent_log, self._output, *parts)
+        self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
         self._replay.control = self.control
+        self._replay.divergence.decide, self._replay.divergence.is_busy = self._hold.decide, self._code.may_continue
         self._last_kept = ""
 
     # For the worker
@@ -140,7 +144,7 @@ class Execution:
                 self.abandon()
             self.suspension.mark_over()
             self.cancellation.close()
-            for task in (*watchers, self._code.future, self.suspension.suspending):
+            for task in (*watchers, self._code.future, self.suspension.suspending, self._hold.task):
                 if task is not None:
                     task.cancel()
             await asyncio.wait(watchers)
@@ -191,16 +195,17 @@ class Execution:
         """Let `run` do what `Agent.step` does with an effect, as one of the run's calls."""
         check_text(step=name)
         caller = self._scope.caller()
+        inner = Scope(self.run, name, caller)  # A later execution skips the calls in the effect.
 
         async def flushed(result: Any) -> Any:
             result = await result if inspect.isawaitable(result) else result
+            await self.suspension.check_not_held(inner)
             await self._output.flush()  # Before the result is stored, since a kept step emits nothing again.
             return result
 
         async def make(_call: Call) -> JSON:
             await self._replay.notes.write()
-            # The effect has its own scope, since a later execution skips the calls in it.
-            with self.suspension.in_step(is_thread=caller.is_thread), Scope(self.run, name).entered():
+            with self.suspension.in_step(inner, is_thread=caller.is_thread), inner.entered():
                 return await run(functools.wraps(effect)(lambda *args, **kwargs: flushed(effect(*args, **kwargs))))
 
         return await self._replay.call(Call(caller, "agent.step", digest_of(["agent.step", name]), name), make)
@@ -228,6 +233,7 @@ class Execution:
         if earlier:
             await self._agent.steps.load(prefix=f"{self.run.name}:")
             await self._replay.load(earlier)
+            await self._hold.load()
         if stored.result:  # The run has failed with this, and is retried.
             failure = cast("dict[str, Any]", await self.store.load(stored.result))
             await self._replay.notes.forget(self._replay.notes.named(failure.get("forget", ())))
@@ -268,6 +274,8 @@ class Execution:
             is_in_step = self._blocking is not None and self.suspension.suspending is None
             await asyncio.wait([code], timeout=0 if is_in_step else _UNWIND_S)
             raise Suspended
+        await self.suspension.check_not_held(scope)
+        await self._hold.end_earlier()
         return code.result()
 
     async def _failure(self, scope: Scope, error: BaseException) -> JSON:
@@ -319,6 +327,8 @@ class Execution:
     async def _store_suspension(self, request: workflow_pb2.SuspendRunRequest) -> None:
         request.agent.CopyFrom(self.store.ref(self.agent[1]))
         request.actor = self.store.actor
+        if not self.suspension.is_handed_back:  # Otherwise the code may not have got as far as the held call.
+            await self._hold.end_earlier()
         await self._replay.notes.write()
         await self._output.flush()
         await self._calls.background.settle(self.agent[1])

@@ -8,11 +8,12 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from tallystick._model.json import JSON, check_text
+from tallystick._model.question_names import is_hold
 from tallystick._util.must_await import must_await
-from tallystick.errors import Compacted, Invalid, TallystickError
+from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError
 from tallystick.runs.json_conversion import Types, sent_json
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
@@ -33,8 +34,8 @@ from tallystick.workflows.values import (
     ScheduleInfo,
     WorkersLost,
     is_unserved,
-    run_info,
     schedule_info,
+    steps_name,
     why_cancelled,
 )
 
@@ -107,7 +108,8 @@ class RunHandle(Generic[ResultT]):
     async def info(self) -> RunInfo:
         """Return all that the store knows of the run: its times, what it waits for, its usage, result and error."""
         found = await self._store.get(self._agent, self._id)
-        run, info = found.run, run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
+        run, info = found.run, await self._store.info(found.run, found.now_unix_ms, is_paused=found.is_paused)
+        info = replace(info, warnings=await self._store.warnings(run))
         info = replace(info, arguments=await self._store.load(run.arguments))
         if info.status is RunStatus.FAILED:
             error = await self._error(run)
@@ -156,6 +158,41 @@ class RunHandle(Generic[ResultT]):
 
         retries = cast("int", await recorded("run.retries", [self._agent, self._id], read))
         await recorded("run.retry", [self._agent, self._id], write)
+
+    async def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None) -> None:
+        """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
+
+        Example:
+            async for held in client.runs(status="held"):
+                await client.agent(held.agent).get_run(held.id).resolve("keep")
+
+        Args:
+            decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
+                made with its effect key. With "repeat", the call is made with a new key.
+            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, the run isn't held.
+            Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit.
+        """
+        check_text(call=call)
+        if (verb := str(decision).strip().lower()) not in ("keep", "repeat"):
+            raise Invalid(f"the decision is 'keep' or 'repeat', not {verb[:50]!r}", metadata={"field": "decision"})
+
+        async def write(_key: str) -> None:
+            run, questions = (await self._store.get(self._agent, self._id, is_brief=True)).run, self._store.questions
+            if (held := next(filter(is_hold, run.questions), None)) is None:
+                text = f"run {self._id!r} is {STATUSES[run.status]} and not held, so there is nothing to decide"
+                raise Conflict(text, reason=Reason.RUN_CONFLICT, metadata={"run": self._id})
+            answers = cast("dict[str, list[str]]", (await questions.get(self._agent, held)).response_schema)["enum"]
+            answer = f"{verb} {call.strip().removeprefix(f'{steps_name(run.token)}:')}" if call else verb
+            if answer not in answers:
+                names = ", ".join(each.removeprefix("keep ") for each in answers if each.startswith("keep "))
+                advice = f"name one of these calls, of which the oldest is first: {names}" if names else "name no call"
+                raise Invalid(f"to resolve run {self._id!r}, {advice}", metadata={"field": "call"})
+            await questions.answer(held, answer, self._agent, None)
+
+        await recorded("run.resolve", [self._agent, self._id, verb, call], write)
 
     async def output(self, *, after: int | str | None = None) -> AsyncGenerator[OutputEvent, None]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".
@@ -278,8 +315,8 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         request.inherits_cancel = is_before_cancel and request.HasField("parent")
         return (await store.start(request, arguments)).id
 
-    identity: JSON = [store.namespace, request.agent.agent, request.workflow, given_id, arguments]
-    return cast("str", await recorded("agent.start", identity, write))
+    identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments]
+    return cast("str", await recorded("agent.start", identity, write, target=None if given_id else identity[:3]))
 
 
 async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, given_key: str | None) -> None:
@@ -295,7 +332,9 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
     async def write(key: str) -> None:
         await store.send(ref, value, store.calls.key(given_key or key))
 
-    await recorded("agent.send", [store.namespace, ref.agent, value, given_key], write)
+    await recorded(
+        "agent.send", [store.namespace, ref.agent, value, given_key], write, target=[store.namespace, ref.agent]
+    )
 
 
 async def schedule(

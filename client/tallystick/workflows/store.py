@@ -5,22 +5,27 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from tallystick._model.json import JSON, JSONLike, check_text
 from tallystick._model.log import Consistency
+from tallystick._model.question_names import is_hold
 from tallystick._rpc.calls import AnswerT, AttemptError, RequestT
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.retry import Retry
 from tallystick._rpc.watch import read_watch
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Invalid
+from tallystick.errors import Invalid, NotFound
 from tallystick.payloads.payloads import Payloads
+from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
+from tallystick.runs.notes import DIVERGED
+from tallystick.runs.questions import Questions
 from tallystick.v1 import common_pb2, workflow_pb2
-from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, ScheduleInfo, run_info, schedule_info
+from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, ScheduleInfo, run_info, schedule_info, steps_name
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -40,6 +45,7 @@ _IF_BUSY: Final = {
     "reject": workflow_pb2.IF_BUSY_REJECT,
     "interrupt": workflow_pb2.IF_BUSY_INTERRUPT,
 }
+_HELD: Final = "held"
 _PAGE: Final = 200
 
 
@@ -56,6 +62,10 @@ class WorkflowStore:
         self.actor: Final = actor
         payloads = Payloads(calls, namespace=namespace, actor=actor, consistency=Consistency.LINEARIZABLE)
         self.values: Final = LargeResults(payloads, calls.guard if has_secrets else None)
+
+    @property
+    def questions(self) -> Questions:
+        return Questions(self.calls, self.namespace, self.calls.client.agent)
 
     def ref(self, agent: str) -> common_pb2.AgentRef:
         return common_pb2.AgentRef(namespace=self.namespace, agent=agent)
@@ -120,14 +130,33 @@ class WorkflowStore:
         request.arguments, request.actor = await self.values.store(arguments, None, what), self.actor
         return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
 
+    async def info(self, run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
+        """Convert a run, without its arguments and result. The detail of a held run is the text of its question."""
+        info = run_info(run, now_unix_ms, is_paused=is_paused)
+        for held in () if is_paused else filter(is_hold, run.questions):
+            with suppress(NotFound):  # The hold has just ended.
+                return replace(info, detail=str((await self.questions.get(run.agent, held)).value))
+        return info
+
+    async def warnings(self, run: workflow_pb2.RunInfo) -> tuple[str, ...]:
+        """Return the different warnings that the replays of a run have stored."""
+        steps, prefix = self.calls.client.agent(run.agent).steps, f"{steps_name(run.token)}:{NOTE}{DIVERGED}:"
+        if not (run.started_unix_ms and (await steps.first_completed(prefix))):
+            return ()
+        notes = [step.result async for step in steps.list(prefix=prefix, results=True)]
+        return tuple({str(note["warning"]): None for note in notes if isinstance(note, dict) and "warning" in note})
+
     async def runs(
         self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
     ) -> AsyncGenerator[RunInfo, None]:
         """Yield runs, the newest first. See `Client.runs`."""
-        async with aclosing(self.pages(prefix, agent, workflow, status)) as pages:
+        wanted = _status_names(status)
+        only_held = _HELD in wanted and RunStatus.WAITING not in wanted
+        async with aclosing(self.pages(prefix, agent, workflow, wanted)) as pages:
             async for page in pages:
                 for run in page.runs:
-                    yield run_info(run, page.now_unix_ms, is_paused=page.is_paused)
+                    if not only_held or STATUSES[run.status] != RunStatus.WAITING or any(map(is_hold, run.questions)):
+                        yield await self.info(run, page.now_unix_ms, is_paused=page.is_paused)
 
     async def pages(
         self, prefix: str, agent: str, workflow: str, status: str | Iterable[str] | None
@@ -207,8 +236,15 @@ def unix_ms_of(field: str, time: datetime) -> int:
     return max(1, math.ceil(time.timestamp() * 1000))
 
 
-def _status_numbers(status: str | Iterable[str] | None) -> list[workflow_pb2.RunStatus.ValueType]:
+def _status_names(status: str | Iterable[str] | None) -> set[str]:
     wanted = {each.lower() for each in ([status] if isinstance(status, str) else status or ())}
-    if unknown := sorted(wanted - set(RunStatus)):
-        raise Invalid(f"a status is one of {', '.join(RunStatus)}, not {unknown[0]!r}", metadata={"field": "status"})
+    if unknown := sorted(wanted - {*RunStatus, _HELD}):
+        raise Invalid(
+            f"a status is one of {', '.join(RunStatus)} and held, not {unknown[0]!r}", metadata={"field": "status"}
+        )
+    return wanted
+
+
+def _status_numbers(status: str | Iterable[str] | None) -> list[workflow_pb2.RunStatus.ValueType]:
+    wanted = {RunStatus.WAITING if each == _HELD else each for each in _status_names(status)}
     return [number for number, each in STATUSES.items() if each in wanted]

@@ -24,6 +24,8 @@ from tallystick.workflows.values import Suspended
 _PRESSED_S: Final = 0.1
 """How long a run may do nothing but wait if other runs wait for the worker."""
 _LOOK_AGAIN_S: Final = 2.0
+_HOLD_STEPS_S: Final = 60.0
+"""How long the hold of a run waits for its other steps, before it interrupts them."""
 _AWAKE_LOOKS: Final = 30
 """A run whose tasks have kept it on its worker at this many looks in a row is warned about."""
 
@@ -83,7 +85,9 @@ class Suspension:
         self._patience_s, self._store, self._on_change = patience_s, store, on_change
         self._held = 0
         self._readers = 0
-        self._in_steps: list[asyncio.Task[Any]] = []
+        self._in_steps: dict[Scope, asyncio.Task[Any]] = {}
+        self._on_hold: set[Scope] = set()
+        """The scopes around the calls at which the run is held."""
         self._awake_looks = 0
         self._idle_timer: asyncio.TimerHandle | None = None
 
@@ -106,7 +110,7 @@ class Suspension:
     def abandon(self) -> None:
         """Stop the code, also in the middle of its steps. The run is recovered once its lease has ended."""
         if not self.over.done():
-            for task in dict.fromkeys([self._code.main, *self._in_steps]):
+            for task in dict.fromkeys([self._code.main, *self._in_steps.values()]):
                 if task is not None and task is not asyncio.current_task():
                     task.cancel()
             self.mark_over(unwinds=True)
@@ -134,8 +138,34 @@ class Suspension:
         if self.over.done():
             raise suspended()
 
+    async def hold(self, scope: Scope) -> Suspended:
+        """Keep the code around a call from going on, and return what the call raises once the run is suspended."""
+        self._on_hold.update(scope.chain)
+        await asyncio.wait([self.over])
+        return suspended()
+
+    async def check_not_held(self, scope: Scope) -> None:
+        """Let code that has got around a held call, as by a timeout, neither make another call nor end."""
+        if scope in self._on_hold:
+            raise await self.hold(scope)
+
+    async def steps_have_ended(self) -> None:
+        """Wait for the steps that run beside a held call, so that they aren't repeated."""
+        for _ in range(round(_HOLD_STEPS_S / _PRESSED_S)):
+            was_idle = self._in_steps.keys() <= self._on_hold
+            await asyncio.sleep(_PRESSED_S)
+            if was_idle and self._in_steps.keys() <= self._on_hold:
+                return
+
+    def suspend(self, **waits: Any) -> None:
+        """Suspend the run with these fields of the request."""
+        request = workflow_pb2.SuspendRunRequest(number=self._stored.number, epoch=self._stored.epoch, **waits)
+        with outside_runs():
+            self.suspending = asyncio.create_task(self._suspend(request))
+
     async def before_making(self, scope: Scope) -> None:
-        """Hold back a new call of a run that is being handed back."""
+        """Hold back a new call of a run that is being handed back or held."""
+        await self.check_not_held(scope)
         if self.is_handed_back and not scope.inside:
             self._held += 1
             try:
@@ -184,10 +214,9 @@ class Suspension:
             self._readers -= 1
 
     @contextmanager
-    def in_step(self, *, is_thread: bool) -> Iterator[None]:
+    def in_step(self, scope: Scope, *, is_thread: bool) -> Iterator[None]:
         """Let `abandon` end the block. A thread continues its step, but nothing waits for that any longer."""
-        task = cast("asyncio.Task[Any]", asyncio.current_task())
-        self._in_steps.append(task)
+        self._in_steps[scope] = cast("asyncio.Task[Any]", asyncio.current_task())
         try:
             yield
         except asyncio.CancelledError:
@@ -195,7 +224,7 @@ class Suspension:
                 raise suspended() from None
             raise
         finally:
-            self._in_steps.remove(task)
+            del self._in_steps[scope]
 
     @contextmanager
     def reaching_store(self) -> Iterator[None]:
@@ -222,7 +251,7 @@ class Suspension:
             self._idle_timer.cancel()
         self._idle_timer, self._awake_looks = None, 0
         is_idle = 0 < self.calls == self._held + sum(not wait.is_inside for wait in self.waits)
-        if is_idle and self.suspending is None and not self.over.done():
+        if is_idle and self.suspending is None and not (self.over.done() or self._on_hold):
             self._idle_timer = self._loop.call_later(self._patience_s, self._begin_suspending)
         self._offer_place()
 
@@ -238,17 +267,13 @@ class Suspension:
         # The request is made now, since a cancel or another call may come before the task begins.
         waits = list(self.waits)
         times = [max(1, wait.until_unix_ms) for wait in waits if wait.until_unix_ms is not None]
-        request = workflow_pb2.SuspendRunRequest(
-            number=self._stored.number,
-            epoch=self._stored.epoch,
+        self.suspend(
             wake_unix_ms=1 if self._held or is_at_work else min(times, default=0),
             wants_message=any(wait.wants_message for wait in waits),
             questions=[wait.question for wait in waits if wait.question],
             runs=[wait.run for wait in waits if wait.run],
             knows_cancel=self.knows_cancel,
         )
-        with outside_runs():
-            self.suspending = asyncio.create_task(self._suspend(request))
 
     def _stay_awake(self) -> None:
         self._awake_looks += 1

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, cast
 
 from tallystick._model.json import JSON, decode, to_time
+from tallystick._model.question_names import is_hold
 from tallystick.v1 import workflow_pb2
 
 UNSERVED_S: Final = 5.0
@@ -76,6 +77,7 @@ class RunInfo:
         arguments: `{"args": [...], "kwargs": {...}}`. `Client.runs` leaves out the arguments, result and error.
         result: the result of a run that is done.
         error: the class and message of the error of a run that has failed.
+        warnings: say where a replay has repeated an effect with other arguments. `Client.runs` leaves them out.
     """
 
     agent: str
@@ -102,6 +104,12 @@ class RunInfo:
     arguments: JSON = None
     result: JSON = None
     error: str = ""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the run is strict, and waits for `RunHandle.resolve` because its replay would repeat an effect."""
+        return any(map(is_hold, self.questions))
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from tallystick._inspection import assumptions
 from tallystick._model.json import JSON, check_text
+from tallystick._model.question_names import is_hold
 from tallystick._rpc.older_nodes import needs_upgrade
 from tallystick._rpc.retry import wait_s
 from tallystick._util.long_lived import LongLivedTasks
-from tallystick.errors import Invalid, Refused, TallystickError
+from tallystick.errors import Conflict, Invalid, Reason, Refused, TallystickError
 from tallystick.leases.lease import ClaimedLease
 from tallystick.runs.lease import holder_name
 from tallystick.runs.log import AgentLog
@@ -68,6 +69,7 @@ class Worker:
         grace_s: float,
         blocking: Blocking | None,
         agent: str = "",
+        strict: bool = False,
     ) -> None:
         _check(workflows, concurrency, ttl_s, grace_s, is_blocking=blocking is not None)
         check_text(prefix=prefix)
@@ -82,6 +84,7 @@ class Worker:
         self._executions: dict[asyncio.Task[None], Execution] = {}
         self._cancelled: frozenset[int] = frozenset()
         self._other_holders: Sequence[str] = ()
+        self._is_strict = strict
         self._has_work = False
         self._unanswered: workflow_pb2.ClaimRunsRequest | None = None
         self._last_run = ""
@@ -260,7 +263,16 @@ class Worker:
         calls, store, ref = self._calls, self._store, self._store.ref(run.agent)
         log = self._open_log(store, run.agent)
         lease = ClaimedLease(calls.leases, ref, log.fence, store.actor, self.holder, self._ttl_s, run.epoch, sent_s)
-        execution = Execution(run, self._workflows[run.workflow], log, lease, writer, self._blocking, self._news.set)
+        execution = Execution(
+            run,
+            self._workflows[run.workflow],
+            log,
+            lease,
+            writer,
+            self._blocking,
+            self._news.set,
+            is_strict=self._is_strict,
+        )
         if run.number in self._cancelled:  # That news was faster than the claim's answer.
             execution.cancel()
         task = asyncio.create_task(
@@ -325,6 +337,11 @@ class _RunHere(RunHandle[JSON]):
     async def _ends_wait(self, run: workflow_pb2.RunInfo) -> bool:
         if run.status != workflow_pb2.RUN_STATUS_WAITING:
             return False
+        if any(map(is_hold, run.questions)):
+            detail = (await self._store.info(run, 0, is_paused=False)).detail
+            raise Conflict(
+                f"run {run.id!r} cannot continue: {detail}", reason=Reason.RUN_CONFLICT, metadata={"run": run.id}
+            )
         for question in run.questions:
             if await self._steps.first_completed(poll_prefix(run, question)):
                 self._polled = question
@@ -364,11 +381,15 @@ async def run_here(
     async def run(key: str) -> JSON:
         request.id = (key or store.calls.runtime.new_key())[-20:]
         started = await store.start(request, arguments)
+        for held in filter(is_hold, started.questions):  # This wakes it, since the caller may have other code.
+            await store.questions.withdraw(agent, question_id=held)
         if started.behind:
             logger.warning("agent %s first has to end its run %s", agent, started.behind)
         return await worker._result_of(_RunHere(store, open_log(store, agent), started.id))  # noqa: SLF001 - not public
 
-    return workflow.types.convert("return", await recorded("agent.run", [agent, workflow.name, arguments], run))
+    return workflow.types.convert(
+        "return", await recorded("agent.run", [agent, workflow.name, arguments], run, target=[agent, workflow.name])
+    )
 
 
 def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s: float, *, is_blocking: bool) -> None:

@@ -1,0 +1,143 @@
+"""Notice a replay that is about to repeat an effect with other arguments, as after a deploy has changed a prompt.
+
+A replay has diverged if it is about to make a new effect, and hasn't asked for a stored call of the same kind. That may
+also be an added or reordered call, so by default the call is made after a warning. A strict workflow is held instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.identity import IDENTIFIED
+from tallystick.runs.log import RunLog, returning
+from tallystick.runs.notes import DIVERGED, KEPT, Notes
+from tallystick.runs.stored_calls import StoredCall, StoredCalls
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call
+
+OTHERS_S: Final = 1.0
+"""A new effect waits until the run's other tasks have asked for no stored call for this long, if one is left."""
+
+BUSY_OTHERS_S: Final = 30.0
+"""The same while one of a workflow's tasks is known to be at work."""
+
+_LOOK_AGAIN_S: Final = 0.02
+
+logger = logging.getLogger(__name__)
+
+
+class Decision(NamedTuple):
+    """A person's decision about a held call: it takes the place of a stored one, and either keeps it or is made."""
+
+    stored: StoredCall
+    keeps: bool
+
+
+class Divergence:
+    """Checks the new effects of one execution.
+
+    Attributes:
+        first_new: the label of the first step of this execution that no earlier one had begun.
+        asked_s: when the code last asked for a stored call, by the clock of the event loop.
+        checked: the calls that are being checked.
+        is_busy: returns whether other tasks are known to be on their way to further calls.
+        decide: gets a call, the stored ones and the warning. It holds the run, or returns None for a mere warning.
+    """
+
+    def __init__(self, agent: str, stored: StoredCalls, notes: Notes, log: RunLog) -> None:
+        self.first_new = ""
+        self.asked_s = asyncio.get_running_loop().time()
+        self.checked: Final[set[Call]] = set()
+        self.is_busy: Callable[[], bool] = lambda: False
+        self.decide: Callable[[Call, Sequence[StoredCall], str], Awaitable[Decision | None]] | None = None
+        self._agent, self._stored, self._notes, self._log = agent, stored, notes, log
+        self._may_have_happened: dict[StoredCall, bool] = {}
+
+    def asked_for(self, stored: StoredCall) -> None:
+        """Record that the code asks for a stored call. If it was taken for replaced, it counts again."""
+        self.asked_s = asyncio.get_running_loop().time()
+        if (note := self._notes.get(DIVERGED, stored.id)) is not None:
+            self._notes.withdraw([note])
+
+    async def check(self, call: Call) -> bool:
+        """Warn, or hold the run, if a new effect passes over a stored one. Return False if there was no such one."""
+        if not await self.passed_over(call):
+            return False
+        if any(note.value["new"] == call.name for note in self._notes.of_kind(DIVERGED)):
+            return False  # An earlier execution got this far.
+        self.checked.add(call)
+        try:
+            if passed := await self._after_other_tasks(call):
+                await self._diverge(call, passed)
+        finally:
+            self.checked.remove(call)
+        return True
+
+    def is_open(self, stored: StoredCall) -> bool:
+        """Return False for a stored call that nobody need ask for: it was replaced, or made in a block of `done()`."""
+        is_replaced = self._notes.get(DIVERGED, stored.id) or self._notes.get(KEPT, stored.id)
+        return not (is_replaced or stored.origin.is_skippable)
+
+    async def may_have_happened(self, stored: StoredCall) -> bool:
+        """Return False for a call that has ended with `GiveUp`."""
+        if stored.step is not None and stored.step.is_completed:
+            return True
+        if stored not in self._may_have_happened or stored.step is None:
+            self._may_have_happened[stored] = await self._log.find(stored.name) is not None
+        return self._may_have_happened[stored]
+
+    async def passed_over(self, call: Call) -> list[StoredCall]:
+        """Return the stored calls that a new effect may be repeating, the oldest first."""
+        unasked = await self._stored.unasked(call.caller.scope, call.label)
+        alike = [each for each in unasked if self._is_alike(each, call) and await self.may_have_happened(each)]
+        return list(filter(self.is_open, alike))  # Last, since a parallel call may have replaced one meanwhile.
+
+    def _is_alike(self, stored: StoredCall, call: Call) -> bool:
+        origin, scope = stored.origin, call.caller.scope
+        if origin.module in call.twins or not self.is_open(stored):
+            return False
+        if not origin.effect:
+            return bool(origin.outer) or not (scope.inside and self._stored.may_be_inside_asked_step(stored, scope))
+        if call.effect.startswith(IDENTIFIED) or origin.effect.startswith(IDENTIFIED):
+            return origin.effect != call.effect  # The option was added or changed, and didn't find this call.
+        return origin.effect == call.effect
+
+    async def _after_other_tasks(self, call: Call) -> list[StoredCall]:
+        now_s = asyncio.get_running_loop().time
+        while True:
+            await asyncio.sleep(_LOOK_AGAIN_S)
+            quiet_s, passed = now_s() - self.asked_s, await self.passed_over(call)
+            if not passed or quiet_s >= BUSY_OTHERS_S or (quiet_s >= OTHERS_S and not self.is_busy()):
+                return passed
+
+    async def _diverge(self, call: Call, passed: Sequence[StoredCall]) -> None:
+        problem = f"it calls {call.label} with other arguments than it did before, so that effect may happen twice"
+        if self.first_new not in ("", call.label):
+            problem += f". Its first new call was {self.first_new}"
+        decision = await self.decide(call, passed, problem) if self.decide else None
+        if decision is None:
+            warning = (
+                f"a run of agent {self._agent} goes another way in its replay: {problem}. Use a workflow with "
+                "strict=True to stop it before such a call, or say with identified_by which arguments identify a step"
+            )
+            logger.warning("%s", warning)
+            self._notes.add(DIVERGED, passed[0].id, {"new": call.name, "warning": warning})
+        elif decision.keeps:
+            await self._keep(call, decision.stored)
+        else:
+            self._notes.add(DIVERGED, decision.stored.id, {"new": call.name})
+
+    async def _keep(self, call: Call, stored: StoredCall) -> None:
+        """Give a call the name, and so the result and the effect key, of a stored one."""
+        self._notes.add(KEPT, digest_of(call.name), {"stored": stored.name})
+        call.caller.scope.record_call(stored.name)
+        await self._notes.write()
+        if (found := await self._log.find(stored.name)) is not None and found.is_completed:
+            # Workers of 0.3.0 don't read the note.
+            await self._log.step(call.name, returning(found.result), repeats=True, cause=call.cause, may_defer=True)
+        call.name = stored.name

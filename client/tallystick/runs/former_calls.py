@@ -1,0 +1,133 @@
+"""Find a call that was stored before its step gained an optional parameter, an optional field or `identified_by`.
+
+Only a digest of the arguments is stored. So the parameters and fields that have their defaults are left out, the
+likeliest first, until the digest is that of a stored call. A match proves that the stored call lacked just these.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from tallystick._model.json import JSON, encode
+from tallystick.errors import Invalid
+from tallystick.runs.identity import call_digest, call_name, call_parts
+from tallystick.runs.json_conversion import argument_json
+from tallystick.runs.step_function import StepCall
+from tallystick.runs.stored_calls import StoredCall, StoredCalls
+
+if TYPE_CHECKING:
+    from tallystick.runs.replay import Call
+
+FORMER_CALLS: Final = 4096
+"""Maximum number of combinations of optional parameters and fields that a replay leaves out to find a stored call."""
+
+FORMER_BYTES: Final = 32 * 1024 * 1024
+"""Maximum size of the arguments of all those combinations together. Each single parameter and field is always tried."""
+
+_Member: TypeAlias = tuple[type | None, str]
+"""A class and the JSON name of its field, or None and a parameter."""
+
+_Defaults: TypeAlias = dict[_Member, list[dict[str, JSON]]]
+"""The JSON objects in which each member has its default."""
+
+
+async def find_former(call: Call, run: str, stored: StoredCalls) -> StoredCall | None:
+    """Return the first call that earlier code stored for the call of a step, and that nobody has asked for yet."""
+    step_call, scope = call.step, call.caller.scope
+    # After `done()` the counts say nothing about the order, so a former call comes first.
+    is_stored = not scope.asked_done and call_name(run, call.label, call.digest, call.count) in stored.by_name
+    if step_call is None or is_stored or not (stored.has_label(call.label) and _may_have_changed(step_call)):
+        return None
+    if not (unasked := await stored.unasked(scope, call.label)):
+        return None
+    others = {call_parts(each.name)[1] for each in unasked} - {call.digest}
+    if not (others and (digests := _former_digests(step_call, call.label, scope.inside, others))):
+        return None
+    await asyncio.sleep(0)  # A parallel call with just those arguments has the better right.
+    wanted, unasked = call.caller.wanted(call.twins), await stored.unasked(scope, call.label)
+    fitting = [each for each in unasked if call_parts(each.name)[1] in digests and wanted.fits(each.origin)]
+    return min(fitting, key=lambda each: (each.origin.made_for != wanted.asked, call_parts(each.name)[2]), default=None)
+
+
+def _may_have_changed(call: StepCall) -> bool:
+    return call.step.identified_by is not None or bool(_defaults(call, call.given))
+
+
+def _former_digests(call: StepCall, label: str, inside: str, stored: Collection[str]) -> set[str]:
+    """Return those of the stored digests that this call had in earlier code."""
+    found: set[str] = set()
+    for names in dict.fromkeys([call.step.identified_by, None]):
+        arguments = call.step.as_json(call.arguments, names)  # a copy, which is changed below
+        defaults = _defaults(call, arguments)
+        most = max(1 + len(defaults), min(FORMER_CALLS, FORMER_BYTES // len(encode(arguments))))
+        for members in itertools.islice(_combinations(list(defaults)), most):
+            removed = [(each, key, each.pop(key)) for kind, key in members for each in defaults[kind, key]]
+            if (digest := call_digest(label, inside, arguments)) in stored:
+                found.add(digest)
+                if len(found) == len(stored):
+                    return found
+            for each, key, value in removed:
+                each[key] = value
+    return found
+
+
+def _combinations(members: list[_Member]) -> Iterator[tuple[_Member, ...]]:
+    for size in range(len(members) + 1):
+        yield from itertools.combinations(reversed(members), size)
+        if size == 1:  # New fields usually stand at the end of their class.
+            for kind in dict.fromkeys(kind for kind, _ in members):
+                own = tuple(each for each in members if each[0] is kind)
+                yield from (own[start:] for start in range(len(own) - 1))
+
+
+def _defaults(call: StepCall, arguments: dict[str, JSON]) -> _Defaults:
+    defaults: _Defaults = defaultdict(list)
+    for name, converted in arguments.items():
+        _add_fields(call.arguments[name], converted, defaults)
+        parameter = call.step.accepts.parameters[name]
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if not converted if is_variadic else _is_default(converted, parameter.default):
+            defaults[None, name].append(arguments)
+    return defaults
+
+
+def _add_fields(value: object, converted: JSON, defaults: _Defaults) -> None:
+    if isinstance(value, list | tuple) and isinstance(converted, list):
+        for item, item_json in zip(value, converted, strict=False):
+            _add_fields(item, item_json, defaults)
+    elif isinstance(value, Mapping) and isinstance(converted, dict):
+        _add_fields(list(value.values()), list(converted.values()), defaults)
+    elif getattr(type(value), "__pydantic_root_model__", False):
+        _add_fields(getattr(value, "root", None), converted, defaults)
+    elif isinstance(converted, dict):
+        for name, key, has_default in _fields(value, converted):
+            _add_fields(getattr(value, name, None), converted[key], defaults)
+            if has_default:
+                defaults[type(value), key].append(converted)
+
+
+def _fields(value: Any, converted: dict[str, JSON]) -> Iterator[tuple[str, str, bool]]:
+    """Yield the name and the JSON name of each field of a dataclass or a model, and whether it has its default."""
+    is_dataclass = dataclasses.is_dataclass(value)
+    fields = {each.name: each for each in dataclasses.fields(value)} if is_dataclass else None
+    for name, field in (fields or getattr(type(value), "model_fields", {})).items():
+        if (key := getattr(field, "serialization_alias", None) or name) in converted:
+            default = field.default
+            if callable(field.default_factory):
+                with suppress(TypeError):  # The factory wants the other fields.
+                    default = field.default_factory()
+            is_unset = not is_dataclass and name not in value.model_fields_set
+            yield name, key, is_unset or _is_default(converted[key], default)
+
+
+def _is_default(converted: JSON, default: object) -> bool:
+    try:
+        return argument_json(default) == converted
+    except Invalid:  # It is a marker for "no default".
+        return False

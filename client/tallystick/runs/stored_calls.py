@@ -1,0 +1,109 @@
+"""The calls that earlier executions and attempts have made, and which of them the code hasn't asked for again.
+
+A call inside a step is that step's business: once the step is asked for, only its own attempts can miss the call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick.runs.equal_calls import Origin
+from tallystick.runs.identity import NOTE, call_parts, stored_label
+from tallystick.runs.log import EarlierStep, RunLog
+from tallystick.runs.scope import Scope
+
+
+@dataclass(slots=True, eq=False)
+class StoredCall:
+    """A call that was begun.
+
+    Attributes:
+        id: the digest of its name, as `Scope.asked` and `Origin.outer` have it.
+        step: None if it was first made in this execution.
+    """
+
+    name: str
+    id: str
+    step: EarlierStep | None = None
+    origin: Origin = Origin()  # noqa: RUF009 - it is frozen
+
+    @property
+    def short_name(self) -> str:
+        """Its name without that of the run: `shop.pay:DIGEST:1`."""
+        return ":".join(map(str, call_parts(self.name)))
+
+
+class StoredCalls:
+    """The stored calls of one run. Their origins are read only if the code passes over them.
+
+    Attributes:
+        by_name: those of earlier executions, and those that this one has made inside steps.
+    """
+
+    def __init__(self, log: RunLog) -> None:
+        self.by_name: Final[dict[str, StoredCall]] = {}
+        self._log = log
+        self._earlier: dict[str, list[StoredCall]] = defaultdict(list)
+        self._inside: dict[tuple[str, str], dict[StoredCall, None]] = defaultdict(dict)
+        self._reading = asyncio.Lock()
+
+    def load(self, steps: Iterable[EarlierStep]) -> None:
+        """Learn the calls of earlier executions."""
+        for step in sorted(steps, key=lambda step: step.begun_seq):
+            if not (label := call_parts(step.name)[0]).startswith(NOTE):
+                self.by_name[step.name] = stored = StoredCall(step.name, digest_of(step.name), step)
+                self._earlier[label].append(stored)
+
+    def has_label(self, label: str) -> bool:
+        """Return whether an earlier execution made a call with this label."""
+        return stored_label(label) in self._earlier
+
+    def add_inner(self, name: str, origin: Origin) -> None:
+        """Record a call inside a step, for the next attempt at that step."""
+        stored = self.by_name.setdefault(name, StoredCall(name, digest_of(name)))
+        self._set_origin(stored, origin)
+
+    async def unasked(self, scope: Scope, label: str) -> list[StoredCall]:
+        """Return the calls with a label that the code in a scope, and that around it, has not asked for so far."""
+        label, root = stored_label(label), scope.chain[0]
+        if label in self._earlier and label not in root.unasked:
+            async with self._reading:
+                if label not in root.unasked:
+                    root.unasked[label] = await self._with_origins(_left(root, self._earlier[label]))
+        found = []
+        for each in scope.chain:
+            calls = each.unasked[label] if label in each.unasked else self._inside.get((label, each.id), {})
+            each.unasked[label] = _left(each, calls)  # The list only shrinks, so a loop takes linear time.
+            found += each.unasked[label]
+        return found
+
+    def may_be_inside_asked_step(self, stored: StoredCall, scope: Scope) -> bool:
+        """0.3.0 stored no outer steps. Return whether a call began during a step that this execution has asked for."""
+        own, asked = {each.id for each in scope.chain}, scope.chain[0].asked
+        seq = stored.step.begun_seq if stored.step else 0
+        return any(
+            each.step.begun_seq < seq <= (each.step.ended_seq or seq)
+            for each in self.by_name.values()
+            if each.step and each.id in asked and each.id not in own
+        )
+
+    async def _with_origins(self, calls: list[StoredCall]) -> list[StoredCall]:
+        by_seq = {each.step.begun_seq: each for each in calls if each.step}
+        causes = await self._log.causes(list(by_seq))
+        for seq, each in by_seq.items():
+            self._set_origin(each, Origin.of(causes.get(seq)))
+        return calls
+
+    def _set_origin(self, stored: StoredCall, origin: Origin) -> None:
+        stored.origin = origin
+        for outer in origin.outer_ids:
+            self._inside[call_parts(stored.name)[0], outer][stored] = None
+
+
+def _left(scope: Scope, calls: Iterable[StoredCall]) -> list[StoredCall]:
+    return [each for each in calls if each.id not in scope.asked and scope.asked.isdisjoint(each.origin.outer_ids)]

@@ -1,0 +1,147 @@
+"""Hold a strict run whose replay has diverged, until a person decides or the earlier code comes back.
+
+A hold is a suspension with a timer, and with a question that Tallystick asks. The answer is the decision, and wakes
+the run. So nodes need to know nothing about holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from tallystick._model.digests import digest_of
+from tallystick._model.json import JSON
+from tallystick._model.question_names import id_of_hold
+from tallystick.errors import NotFound, TallystickError
+from tallystick.runs.divergence import Decision
+from tallystick.runs.notes import HELD, Note
+from tallystick.runs.questions import Question, Questions
+from tallystick.runs.replay import Call
+from tallystick.runs.run import Run
+from tallystick.runs.stored_calls import StoredCall
+from tallystick.v1 import workflow_pb2
+from tallystick.workflows.cancellation import Cancellation
+from tallystick.workflows.suspension import Suspension
+from tallystick.workflows.waits import Waits
+
+HOLD_S: Final = 300.0
+"""A held run is replayed again after this long, in case its earlier code has come back."""
+
+HOLD_CHOICES: Final = 100
+"""Maximum number of stored calls among which a person can choose for a held run. They are the oldest ones."""
+
+_SHOWN: Final = 5
+_KEY: Final = digest_of(HELD)
+
+logger = logging.getLogger(__name__)
+
+
+class Hold:
+    """The hold of one execution, and the decision about that of the execution before it."""
+
+    def __init__(
+        self,
+        run: Run,
+        stored: workflow_pb2.RunInfo,
+        people: Questions,
+        waits: Waits,
+        suspension: Suspension,
+        cancellation: Cancellation,
+        *,
+        is_strict: bool,
+    ) -> None:
+        self.task: asyncio.Task[None] | None = None
+        self._run, self._notes, self._stored, self._people = run, run.replay.notes, stored, people
+        self._waits, self._suspension, self._cancellation, self._is_strict = waits, suspension, cancellation, is_strict
+        self._earlier: Note | None = None
+        self._answer = ""
+        self._is_unanswered = False
+
+    async def load(self) -> None:
+        """Read the decision, if the run was held. Such a run stays held also if this worker isn't strict."""
+        self._earlier = self._notes.get(HELD, _KEY)
+        if self._earlier is not None:
+            self._is_strict = True
+            try:
+                with suppress(NotFound):
+                    self._answer = str(await self._people.wait(self._stored.agent, self._id(self._earlier), 0))
+            except TimeoutError:
+                self._is_unanswered = True
+
+    async def decide(self, call: Call, passed: Sequence[StoredCall], problem: str) -> Decision | None:
+        """Return the decision about a call, or hold the run. Return None if the call only gets a warning."""
+        if not self._is_strict or self._cancellation.is_delivered:
+            return None
+        choices = {each.short_name: each for each in passed[:HOLD_CHOICES]}
+        if decision := self._take_decision(call, choices):
+            return decision
+        # A task of its own stores the hold, so that no timeout or `except` around the call can undo it.
+        self.task = self.task or asyncio.create_task(self._hold(call, list(choices), problem))
+        raise await self._suspension.hold(call.caller.scope)
+
+    async def end_earlier(self) -> None:
+        """Withdraw the question of the earlier hold, since the run has got past it."""
+        if (earlier := self._earlier) is not None:
+            self._earlier = None
+            await self._people.withdraw(self._stored.agent, question_id=self._id(earlier))
+            if self._notes.get(HELD, _KEY) is earlier:
+                self._notes.withdraw([earlier])
+
+    def _take_decision(self, call: Call, choices: dict[str, StoredCall]) -> Decision | None:
+        verb, _, chosen = self._answer.partition(" ")
+        if self._earlier is None or verb not in ("keep", "repeat"):
+            return None
+        held = self._earlier.value
+        # The arguments may differ in every replay. The decision then holds if nothing else can be meant.
+        is_alone = sum(each.label == call.label for each in self._run.replay.divergence.checked) == 1
+        is_meant = call.name == held["new"] or (is_alone and not held["has_others"] and list(choices) == held["stored"])
+        if not is_meant or (stored := choices.get(chosen or held["stored"][0])) is None:
+            return None
+        self._answer = ""
+        self._notes.withdraw([self._earlier])
+        return Decision(stored, keeps=verb == "keep")
+
+    async def _hold(self, call: Call, names: list[str], problem: str) -> None:
+        knows_cancel = self._cancellation.is_wanted  # One that comes later wakes the run at once.
+        try:
+            await self._suspension.steps_have_ended()
+            divergence, now_unix_ms = self._run.replay.divergence, await self._waits.now_unix_ms()
+            # A decision about a parallel call may have taken one of the stored ones.
+            names = [each.short_name for each in (await divergence.passed_over(call))[:HOLD_CHOICES]] or names
+            note = self._earlier
+            if note is not None and self._is_unanswered and note.value["stored"] == names:
+                self._earlier = None  # Its question stays.
+            else:
+                await self.end_earlier()
+                has_others = any(each is not call and each.label == call.label for each in divergence.checked)
+                note = self._notes.add(HELD, _KEY, {"new": call.name, "stored": names, "has_others": has_others})
+                await self._notes.write()
+                await self._ask(self._id(note), names, problem, now_unix_ms)
+        except TallystickError as error:
+            logger.warning("run %s of agent %s is left to be recovered: %s", self._stored.id, self._stored.agent, error)
+            self._suspension.abandon()
+        else:
+            until_unix_ms = now_unix_ms + round(HOLD_S * 1000)
+            self._suspension.suspend(wake_unix_ms=until_unix_ms, questions=[self._id(note)], knows_cancel=knows_cancel)
+
+    async def _ask(self, question_id: str, names: list[str], problem: str, now_unix_ms: int) -> None:
+        _, agent, branch = self._run.agent
+        command = shlex.join(["tallystick", "run", "resolve", agent, self._stored.id])
+        text = (
+            f"it is held, because in its replay {problem}. Deploy the earlier code again, or decide with `{command}` "
+            "whether to `keep` the stored call or to `repeat` it"
+        )
+        answers: list[JSON] = ["keep", "repeat"]
+        if len(names) > 1:
+            text += f". {len(names)} stored calls fit, so name one. The oldest are {', '.join(names[:_SHOWN])}"
+            answers = ["repeat", *(f"{verb} {name}" for verb in ("keep", "repeat") for name in names)]
+        logger.warning("run %s of agent %s waits: %s", self._stored.id, agent, text)
+        schema: JSON = {"type": "string", "enum": answers}
+        await self._people.store(Question(question_id, agent, branch, self._run.name, text, schema, now_unix_ms))
+
+    def _id(self, note: Note) -> str:
+        return id_of_hold(self._stored.token, note.name)

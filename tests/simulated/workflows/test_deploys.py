@@ -1,0 +1,381 @@
+"""New code continues the open runs of old code without paying twice, or says that it can't."""
+
+import asyncio
+import dataclasses
+import itertools
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pydantic
+import pytest
+
+import tallystick
+from tallystick import Conflict, GiveUp, Invalid, ops
+from tallystick.testing import eventually
+from tallystick.workflows.hold import HOLD_S
+from tests.simulated.workflows.harness import happened, has_happened, has_status, killed_afterwards, note, simulated
+
+pytestmark = pytest.mark.slow
+
+code = SimpleNamespace(body=None, prompt="", hangs=False)
+bank = []
+
+
+@pytest.fixture(autouse=True)
+def _first_version():
+    code.prompt, code.hangs = "old", False
+    bank.clear()
+
+
+@tallystick.workflow
+async def deployed(agent):
+    result = await code.body(agent)
+    await agent.receive()
+    return result
+
+
+@tallystick.step
+async def think(prompt):
+    return prompt
+
+
+def paying(**options):
+    @tallystick.step(**options)
+    async def pay(order, text, *, effect_key):
+        bank.append((order, text, effect_key))
+        if code.hangs:
+            happened.append("hangs")
+            await asyncio.Future()
+        return text
+
+    return pay
+
+
+pay = paying()
+
+
+async def refund(agent):
+    return await pay(7, await think(code.prompt))
+
+
+@tallystick.step
+async def outer(order):
+    return await pay(order, code.prompt)
+
+
+async def before_deploy(client, body):
+    code.body = body
+    async with client.worker(deployed, strict=True):
+        run = await client.agent("a").start(deployed)
+        await has_status(run, "waiting")
+    assert not (await run.info()).is_held
+    await client.agent("a").send("go on")
+    code.prompt = "new"
+    return run
+
+
+async def killed_in_payment(cluster, client, body):
+    code.body, code.hangs = body, True
+    async with killed_afterwards(cluster, deployed):
+        run = await client.agent("a").start(deployed)
+        await has_happened("hangs")
+    await client.agent("a").send("go on")
+    code.prompt, code.hangs = "new", False
+    return run
+
+
+async def is_held(run):
+    async def look():
+        return (await run.info()).is_held
+
+    await eventually(look, within_s=100, what="the run is held")
+    return await run.info()
+
+
+async def finished(client, run):
+    async with client.worker(deployed, strict=True):
+        return await run.result(timeout_s=60)
+
+
+def keys():
+    return {key for *_, key in bank}
+
+
+@simulated()
+async def test_by_default_each_repeated_effect_gets_one_stored_warning(cluster, client, caplog):
+    async def body(agent):
+        await refund(agent)
+        await agent.receive()
+        await agent.sleep(10)
+        await pay(8, "")
+
+    run = await before_deploy(client, body)
+    await client.agent("a").send("end")
+    async with client.worker(deployed):
+        await run.result()
+    (warning,) = (await run.info()).warnings
+    assert all(word in warning for word in ("deploys.pay", "deploys.think", "strict=True", "identified_by"))
+    assert (caplog.text.count(warning), len(keys())) == (1, 3)
+
+
+@pytest.mark.parametrize(("decision", "result", "payments"), [("keep", "old", 1), ("repeat", "new", 2)])
+@simulated()
+async def test_a_strict_run_is_held_until_a_person_decides(cluster, client, decision, result, payments):
+    async def body(agent):
+        paid = await refund(agent)
+        await agent.sleep(1000)
+        return paid
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await asyncio.sleep(1000)
+        held = await is_held(run)
+        assert "deploys.pay" in held.detail and len(bank) == 1
+        assert [each.detail async for each in client.runs(status="held")] == [held.detail]
+        await asyncio.sleep(2 * HOLD_S)
+        assert (await is_held(run)).questions == held.questions
+        await run.resolve(decision)
+        assert await run.result(timeout_s=20) == result
+    assert len(bank) == len(keys()) == payments
+    with pytest.raises(Conflict, match="not held"):
+        await run.resolve(decision)
+
+
+@simulated()
+async def test_a_held_run_continues_when_the_earlier_code_is_back(cluster, client):
+    async def body(agent):
+        await refund(agent)
+        await agent.receive()
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        code.prompt = "old"
+        await asyncio.sleep(HOLD_S + 10)
+    assert (await run.info()).wants_message and len(bank) == 1
+    assert [each async for each in client.questions()] == [each async for each in client.runs(status="held")] == []
+
+
+@pytest.mark.parametrize("body", [refund, lambda _: outer(7)])
+@simulated()
+async def test_keeping_an_unfinished_call_uses_its_key(cluster, client, body):
+    run = await killed_in_payment(cluster, client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        assert await run.result(timeout_s=20) == "new"
+    assert (len(bank), len(keys())) == (2, 1)
+
+
+@simulated()
+async def test_a_person_names_one_of_several_stored_calls(cluster, client):
+    async def body(agent):
+        return [await pay(order, f"{code.prompt} {order}") for order in (1, 2)]
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        oldest = (await is_held(run)).detail.partition("The oldest are ")[2].split(", ")[0]
+        with pytest.raises(Invalid, match=oldest):
+            await run.resolve("keep")
+        await run.resolve("keep", call=oldest)
+        await is_held(run)
+        await run.resolve("keep")
+        assert await run.result(timeout_s=20) == ["old 1", "old 2"]
+
+
+@simulated()
+async def test_a_decision_holds_for_arguments_that_differ_in_every_replay(cluster, client):
+    numbers = itertools.count()
+    run = await before_deploy(client, lambda _: pay(7, next(numbers)))
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        await run.resolve("keep")
+        assert await run.result(timeout_s=20) == 0
+
+
+@simulated()
+async def test_no_handler_gets_around_a_hold_and_a_cancel_ends_it(cluster, client):
+    async def body(agent):
+        try:
+            with suppress(tallystick.Suspended, Exception):
+                await refund(agent)
+            await agent.receive()
+        finally:
+            await note("cleanup")
+
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        assert happened == []
+        await run.cancel()
+        await has_status(run, "cancelled")
+    assert (happened, len(bank)) == (["cleanup"], 1)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        lambda agent: agent.append(ops.append("/notes", code.prompt)),
+        lambda agent: agent.client.agent("b").send(code.prompt),
+        lambda agent: agent.client.agent("b").start("other", code.prompt),
+    ],
+)
+@simulated()
+async def test_writes_messages_and_children_are_effects(cluster, client, body):
+    run = await before_deploy(client, body)
+    async with client.worker(deployed, strict=True):
+        assert "agent." in (await is_held(run)).detail
+
+
+@simulated()
+async def test_the_next_attempt_at_an_outer_step_is_checked(cluster, client):
+    @tallystick.step
+    async def flaky_outer():
+        await pay(7, len(bank))
+        raise ConnectionError
+
+    code.body = lambda _: flaky_outer()
+    async with client.worker(deployed, strict=True):
+        await is_held(await client.agent("a").start(deployed))
+    assert len(bank) == 1
+
+
+@simulated()
+async def test_unchanged_code_raises_no_alarm(cluster, client):
+    async def late():
+        await asyncio.sleep(5)
+        await pay(1, "")
+
+    async def woken(agent):
+        await agent.sleep(20)
+        await outer(3)
+        await pay(4, "")
+
+    async def body(agent):
+        await outer(2)
+        await asyncio.gather(late(), woken(agent))
+
+    await finished(client, await before_deploy(client, body))
+    assert [order for order, *_ in bank] == [2, 1, 3, 4]
+
+
+@simulated()
+async def test_a_call_that_gave_up_does_not_count(cluster, client):
+    @tallystick.step
+    async def refuse(text, *, effect_key):
+        raise GiveUp(ValueError(text))
+
+    async def body(agent):
+        try:
+            await refuse(code.prompt)
+        except ValueError as error:
+            return str(error)
+
+    assert await finished(client, await before_deploy(client, body)) == "new"
+
+
+@simulated()
+async def test_running_a_held_run_raises_until_the_code_fits(cluster, client):
+    await before_deploy(client, refund)
+    strict = tallystick.workflow(strict=True)(deployed.function)
+    with pytest.raises(Conflict, match="held"):
+        await client.agent("a").run(strict)
+    code.prompt = "old"
+    assert await client.agent("a").run(strict) == "old"
+
+
+@simulated()
+async def test_a_new_optional_parameter_keeps_results_and_their_order(cluster, client):
+    @tallystick.step
+    async def count(order, unit="kg"):
+        happened.append(order)
+        return len(happened)
+
+    async def body(agent):
+        first = await count(7)
+        await agent.receive()
+        second = await count(7)
+        await agent.sleep(10)
+        return [first, second]
+
+    run = await before_deploy(client, body)
+
+    @tallystick.step
+    async def count(order, currency="EUR", unit="kg", **more):  # noqa: F811
+        happened.append(order)
+        return len(happened)
+
+    await client.agent("a").send("end")
+    assert await finished(client, run) == [1, 2]
+
+
+def dataclass_with(**defaults):
+    fields = [(name, int, dataclasses.field(default=value)) for name, value in defaults.items()]
+    return dataclasses.make_dataclass("Order", [("number", int), *fields])
+
+
+def model_with(**defaults):
+    fields = {name: (int, pydantic.Field(value, alias=name.upper())) for name, value in defaults.items()}
+    return pydantic.create_model("Order", number=(int, ...), **fields)
+
+
+@pytest.mark.parametrize("make", [dataclass_with, model_with])
+@simulated()
+async def test_new_optional_fields_keep_the_key_and_a_changed_default_does_not(cluster, client, make):
+    many = {f"old_{number}": number for number in range(30)}
+    kind = make(**many)
+    run = await killed_in_payment(cluster, client, lambda _: pay({"items": [kind(number=1), kind(number=2)]}, ""))
+    kind = make(**many | {"old_3": -1})
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        kind = make(first=0, **many, last=0)
+        await run.result(timeout_s=2 * HOLD_S)
+    assert (len(bank), len(keys())) == (2, 1)
+
+
+@simulated()
+async def test_an_identified_step_is_repeated_with_its_stored_arguments(cluster, client):
+    identified = paying(identified_by="order")
+    run = await killed_in_payment(cluster, client, lambda _: identified(7, code.prompt))
+    assert await finished(client, run) == "old"
+    assert bank == [bank[0]] * 2
+
+
+@simulated()
+async def test_adding_the_option_finds_stored_calls_unless_their_arguments_changed_too(cluster, client):
+    run = await before_deploy(client, refund)
+    code.body = lambda _: paying(identified_by="order")(7, code.prompt)
+    async with client.worker(deployed, strict=True):
+        await is_held(run)
+        code.prompt = "old"
+        await run.result(timeout_s=2 * HOLD_S)
+    assert len(bank) == 1
+
+
+@simulated()
+async def test_counted_steps_take_any_arguments_and_must_not_overlap(cluster, client):
+    @tallystick.step(identified_by=())
+    async def counted(prompt, agent):
+        return prompt
+
+    async def body(agent):
+        return [await counted(f"{code.prompt} {number}", agent) for number in (1, 2)]
+
+    async def overlapping(agent):
+        return [type(each) for each in await asyncio.gather(body(agent), body(agent), return_exceptions=True)]
+
+    assert await finished(client, await before_deploy(client, body)) == ["old 1", "old 2"]
+    assert await client.agent("b").run(overlapping) == [list, Invalid]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"identified_by": "effect_key"},
+        {"identified_by": ["order", "missing"]},
+        {"identified_by": "order", "once_per": "order", "name": "identified-twice"},
+    ],
+)
+def test_wrong_options_are_refused(options):
+    with pytest.raises(Invalid, match=r"identified.by"):
+        paying(**options)
