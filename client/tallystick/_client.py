@@ -14,7 +14,7 @@ from tallystick._cluster.status import read_any_status, read_status, read_status
 from tallystick._encryption.store_keys import StoreKeys, store_keys_of
 from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.events import Event, ForkedEvent
-from tallystick._model.json import JSONLike, check_text
+from tallystick._model.json import JSONLike, check_text, key_text
 from tallystick._model.listings import AgentInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import MAIN, Consistency, Revision
 from tallystick._model.overview import Activity, Overview
@@ -557,7 +557,7 @@ class Client:
     async def answer(
         self,
         id: str,  # noqa: A002 - as LangGraph, MCP and others call it
-        value: JSONLike,
+        value: object,
         *,
         agent: str | None = None,
         cause: str = "",
@@ -586,7 +586,7 @@ class Client:
             Conflict: The question has already been answered (`QUESTION_ANSWERED`).
             Invalid: The answer doesn't fit the question, or the key doesn't come from an `Undecided` of this call.
         """
-        await self._questions.answer(id, value, agent, timeout_s, cause, idempotency_key)
+        await self._questions.answer(key_text(id) or "", value, agent, timeout_s, cause, idempotency_key)
 
     async def withdraw(self, id: str, *, agent: str, idempotency_key: str | None = None) -> None:  # noqa: A002
         """End a question of an agent without an answer. A call that waits for it raises `NotFound`.
@@ -597,7 +597,7 @@ class Client:
         Raises:
             NotFound: there is no such question.
         """
-        await self._questions.withdraw_one(agent, id, idempotency_key)
+        await self._questions.withdraw_one(agent, key_text(id) or "", idempotency_key)
 
     # Workflows
 

@@ -6,10 +6,12 @@ Example:
 
 A path is a JSON Pointer (RFC 6901), such as `/done/0`, and the path `""` means the whole state. `pointer` builds a path
 from keys that may contain `/` or `~`, and `split_pointer` returns the keys of a path. A value is JSON, with integers of
-at most 64 bits and without NaN, and it may contain `bytes`.
+at most 64 bits and without NaN, and it may contain `bytes`. It may also be any object that a step takes, such as a
+Pydantic model, a dataclass or a `datetime`, which is stored and read back as JSON. The fields of a model that were
+never set and are None are left out.
 
-Each function raises `Invalid` if its path is not a pointer or its value is not JSON. If an operation doesn't fit the
-state, the nodes refuse the whole append with `Invalid` and the reason `INVALID_OPERATION`.
+Each function raises `Invalid` if its path is not a pointer or its value can't be converted. If an operation doesn't fit
+the state, the nodes refuse the whole append with `Invalid` and the reason `INVALID_OPERATION`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tallystick._model.json import JSONLike, encode
+from tallystick._model.conversion import encode_object
+from tallystick._model.json import encode
 from tallystick._model.log import Operation, OperationKind
 from tallystick.errors import Invalid, Reason
 
@@ -26,17 +29,17 @@ __all__ = ["Operation", "OperationKind", "add", "append", "delete", "increment",
 _POINTER: Final = re.compile(r"(?:/(?:[^~/]|~[01])*)*")
 
 
-def set(path: str, value: JSONLike) -> Operation:  # noqa: A001 - the words of the wire, always used as `ops.set`
+def set(path: str, value: object) -> Operation:  # noqa: A001 - the words of the wire, always used as `ops.set`
     """Set the value at the path. Missing parents are created as objects."""
-    return Operation(OperationKind.SET, _pointer(path), encode(value))
+    return Operation(OperationKind.SET, _pointer(path), encode_object(value))
 
 
-def add(path: str, value: JSONLike) -> Operation:
+def add(path: str, value: object) -> Operation:
     """Set the value at the path unless there is one, as `dict.setdefault` does. `None` counts as a value.
 
     The log records the outcome: a `set`, or no operation. All nodes must be upgraded to this version.
     """
-    return Operation(OperationKind.ADD, _pointer(path), encode(value))
+    return Operation(OperationKind.ADD, _pointer(path), encode_object(value))
 
 
 def delete(path: str) -> Operation:
@@ -44,19 +47,19 @@ def delete(path: str) -> Operation:
     return Operation(OperationKind.DELETE, _pointer(path))
 
 
-def merge(path: str, patch: JSONLike) -> Operation:
+def merge(path: str, patch: object) -> Operation:
     """Apply a JSON Merge Patch (RFC 7396) at the path: null removes a key."""
-    return Operation(OperationKind.MERGE, _pointer(path), encode(patch))
+    return Operation(OperationKind.MERGE, _pointer(path), encode_object(patch))
 
 
-def append(path: str, value: JSONLike) -> Operation:
+def append(path: str, value: object) -> Operation:
     """Append the value to the list at the path. A missing list is created."""
-    return Operation(OperationKind.APPEND, _pointer(path), encode(value))
+    return Operation(OperationKind.APPEND, _pointer(path), encode_object(value))
 
 
-def insert(path: str, value: JSONLike) -> Operation:
+def insert(path: str, value: object) -> Operation:
     """Insert the value into a list, before the index at the end of the path. The index `-` is the end of the list."""
-    return Operation(OperationKind.INSERT, _pointer(path), encode(value))
+    return Operation(OperationKind.INSERT, _pointer(path), encode_object(value))
 
 
 def increment(path: str, by: int | float = 1) -> Operation:
@@ -66,9 +69,9 @@ def increment(path: str, by: int | float = 1) -> Operation:
     return Operation(OperationKind.INCREMENT, _pointer(path), encode(by))
 
 
-def replace(state: JSONLike) -> Operation:
+def replace(state: object) -> Operation:
     """Replace the whole state."""
-    return Operation(OperationKind.REPLACE, "", encode(state))
+    return Operation(OperationKind.REPLACE, "", encode_object(state))
 
 
 def _pointer(path: str) -> str:

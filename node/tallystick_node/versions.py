@@ -62,6 +62,8 @@ class Since(enum.IntEnum):
     WORKFLOWS = 7
     """Runs, inboxes and schedules, the format 5 of the state database that has them, and the right `send`."""
 
+    ARGUMENT_DETAILS = 8
+    """The arguments of a run can have further keys, which don't identify it."""
     CONFIRMED_TIME = 8
     """The leader's answer to a read has cluster time, and a delayed claim doesn't shorten the time limit of a run."""
 

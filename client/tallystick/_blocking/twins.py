@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime
+from datetime import datetime, tzinfo
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 
 from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._blocking.run import run_sync, sync_worker
@@ -23,7 +23,7 @@ from tallystick._model.causality import Changes, Comparison, LogPoint, Observed
 from tallystick._model.consistency import Consistency
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import Event, ForkedEvent
-from tallystick._model.json import JSON, JSONLike, ObjectLike, PayloadRef
+from tallystick._model.json import JSON, JSONLike, Key, ObjectLike, PayloadRef
 from tallystick._model.listings import AgentInfo, BranchInfo, ContextInfo, LeaseInfo, NamedState
 from tallystick._model.log import (
     MAIN,
@@ -492,7 +492,7 @@ class SyncClient:
     def answer(
         self,
         id: str,
-        value: JSONLike,
+        value: object,
         *,
         agent: str | None = None,
         cause: str = "",
@@ -545,6 +545,7 @@ class SyncClient:
         prefix: str = "",
         ttl_s: float = DEFAULT_TTL_S,
         grace_s: float = GRACE_S,
+        strict: bool = False,
     ) -> SyncWorker:
         """Execute the runs of these workflows for as long as an `with` block lasts.
 
@@ -563,6 +564,7 @@ class SyncClient:
             ttl_s: The duration of the worker's leases in seconds. On a cluster, the runs of a dead worker continue
                 after this time.
             grace_s: How many seconds the end of the block waits for the steps in progress.
+            strict: Treat all these workflows as if they had `strict=True`.
 
         Raises:
             Invalid: A workflow is of the wrong kind for this client. The asyncio client runs coroutine functions, and
@@ -579,6 +581,7 @@ class SyncClient:
                 prefix=prefix,
                 ttl_s=ttl_s,
                 grace_s=grace_s,
+                strict=strict,
             ),
         )
 
@@ -1191,7 +1194,7 @@ class SyncAgent:
     def record(
         self,
         kind: str,
-        payload: JSONLike = None,
+        payload: object = None,
         *,
         cause: str = "",
         trace_id: str = "",
@@ -1702,7 +1705,7 @@ class SyncAgent:
         self,
         question: JSONLike,
         *,
-        id: str | None = None,
+        id: Key | None = None,
         response_schema: Mapping[str, JSONLike] | type | None = None,
         timeout_s: float | None = None,
     ) -> JSON:
@@ -1770,7 +1773,7 @@ class SyncAgent:
         workflow: Workflow[ResultT] | str,
         /,
         *args: object,
-        id: str | None = None,
+        id: Key | None = None,
         at: datetime | Duration | None = None,
         timeout: Duration | None = None,
         if_busy: IfBusy = "queue",
@@ -1813,11 +1816,11 @@ class SyncAgent:
             ),
         )
 
-    def get_run(self, id: str) -> SyncRunHandle[Any]:
+    def get_run(self, id: Key) -> SyncRunHandle[Any]:
         """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""
         return SyncRunHandle(self._portal, self._inner.get_run(id))
 
-    def send(self, message: object, *, key: str | None = None) -> None:
+    def send(self, message: object, *, key: Key | None = None) -> None:
         """Add a message to the agent's inbox, where it stays until a workflow of the agent calls `receive`.
 
         Any client can send a message without holding the lease. Sending a message starts no run.
@@ -1827,8 +1830,8 @@ class SyncAgent:
 
         Args:
             message: JSON of at most 512 KiB, or a value that Pydantic converts to JSON. It can't be None.
-            key: An idempotency key. Another message with the same key is dropped, until 30 days after the first one was
-                received.
+            key: An idempotency key, which is a text, a number or a UUID. Another message with the same key is dropped,
+                until 30 days after the first one was received.
 
         Raises:
             QuotaExceeded: The inbox already has 1,000 messages.
@@ -1903,7 +1906,7 @@ class SyncAgent:
         /,
         *args: object,
         cron: str,
-        timezone: str = "UTC",
+        timezone: str | tzinfo = "UTC",
         **kwargs: object,
     ) -> ScheduleInfo:
         """Start a run of a workflow for this agent at regular times. Setting a name again replaces its schedule.
@@ -1915,6 +1918,7 @@ class SyncAgent:
 
         Args:
             cron: minute, hour, day of the month, month and day of the week. A sixth field in front has the seconds.
+            timezone: the name of a time zone, or its `ZoneInfo`.
 
         Raises:
             Invalid: the cron text or the time zone is not valid.
@@ -2638,7 +2642,7 @@ class SyncOutbox:
             self._inner.append(*operations, cause=cause, trace_id=trace_id, schema_version=schema_version)
         )
 
-    def record(self, kind: str, payload: JSONLike = None, *, cause: str = "", trace_id: str = "") -> Written:
+    def record(self, kind: str, payload: object = None, *, cause: str = "", trace_id: str = "") -> Written:
         """Append a custom event. Raises as `append`."""
         return self._portal.run(self._inner.record(kind, payload, cause=cause, trace_id=trace_id))
 
@@ -3314,6 +3318,24 @@ class SyncRunHandle(Generic[ResultT]):
             Compacted: retention has removed a state that the run had read.
         """
         self._portal.run(self._inner.retry())
+
+    def resolve(self, decision: Literal["keep", "repeat"], *, call: str | None = None) -> None:
+        """Let a held run continue. Its `RunInfo.detail` says which effect it would repeat with other arguments.
+
+        Example:
+            for held in client.runs(status="held"):
+                client.agent(held.agent).get_run(held.id).resolve("keep")
+
+        Args:
+            decision: With "keep", the new call gets the result of the stored one. If that never finished, the call is
+                made with its effect key. With "repeat", the call is made with a new key.
+            call: The stored call that the new one replaces, as `detail` names it. "keep" needs it if several fit.
+
+        Raises:
+            Conflict: `RUN_CONFLICT`, the run isn't held.
+            Invalid: The decision is unknown, or `call` doesn't name one of the stored calls that fit.
+        """
+        self._portal.run(self._inner.resolve(decision, call=call))
 
     def output(self, *, after: int | str | None = None) -> SyncIterator[OutputEvent]:
         """Yield what the run emits, each event once and in order, until an event of the kind "end".

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
+from uuid import UUID
 
 import orjson
 
@@ -118,6 +119,9 @@ JSONLike: TypeAlias = "ObjectLike | Sequence[JSONLike] | Secret | str | bytes | 
 These are dicts, lists, tuples, scalars and bytes, but no subclasses of dict or list, `PayloadRef` and `Secret`.
 """
 
+Key: TypeAlias = str | int | UUID
+"""An idempotency key or an id. A number or a UUID stands for its text."""
+
 MAX_DEPTH: Final = 200
 """Maximum nesting of a value; the nodes allow less. It also ends the check of a value that contains itself."""
 
@@ -136,9 +140,14 @@ def encode(value: JSONLike) -> bytes:
     try:
         return _encode(value)
     except Invalid as error:
-        if error.reason is Reason.INVALID_JSON and (place := _find_invalid(value)):
-            raise Invalid(f"{error.message}, at {place}", reason=error.reason, metadata={"path": place}) from None
-        raise
+        raise with_place(error, value, _encode) from None
+
+
+def with_place(error: Invalid, value: Any, check: Callable[[Any], object]) -> Invalid:
+    """Return the error that `check` has raised for a value, with the path of the part that it refuses."""
+    if error.reason is Reason.INVALID_JSON and (place := _find_invalid(value, check)):
+        return Invalid(f"{error.message}, at {place}", reason=error.reason, metadata={"path": place})
+    return error
 
 
 def _encode(value: JSONLike) -> bytes:
@@ -158,19 +167,19 @@ def dumps(value: object, options: int = 0) -> bytes:
     return orjson.dumps(to_stored(value), default=_encode_extra_types, option=options)
 
 
-def _find_invalid(value: JSONLike, depth: int = 0) -> str | None:
+def _find_invalid(value: JSONLike, check: Callable[[Any], object], depth: int = 0) -> str | None:
     """Return the JSON Pointer of the first value that is not JSON, or None. Each value is looked at once."""
     items: Iterable[tuple[str | int, JSONLike]]
     if depth < MAX_DEPTH and isinstance(value, dict | list | tuple):
         items = value.items() if isinstance(value, dict) else enumerate(value)
         for key, item in items:
-            if (place := _find_invalid(item, depth + 1)) is not None:
+            if (place := _find_invalid(item, check, depth + 1)) is not None:
                 return _printable(pointer(key)) + place
         if type(value) in (list, tuple):
             return None
         value = dict.fromkeys(value) if type(value) is dict else value  # Its keys are left to check.
     try:
-        _encode(value)
+        check(value)
     except Invalid:
         return ""
     return None
@@ -183,16 +192,22 @@ def check_text(**texts: str | None) -> None:
         Invalid: a text has half a surrogate pair, for example of an emoji that was cut.
     """
     for name, text in texts.items():
-        if not text or text.isascii():
-            continue
         try:
-            text.encode()
+            if text and not text.isascii():
+                text.encode()
+        except AttributeError:
+            raise Invalid(f"{name} must be text, not {type(text).__name__}", metadata={"field": name}) from None
         except UnicodeEncodeError as error:
             raise Invalid(
                 f"{name} is not valid text: half an emoji or another cut character at position {error.start} of"
                 f" '{_printable(text):.100}'",
                 metadata={"field": name, "position": str(error.start)},
             ) from None
+
+
+def key_text(key: Key | None) -> str | None:
+    """Return an idempotency key or an id as text, so that `812` and `"812"` are the same key."""
+    return str(key) if isinstance(key, int | UUID) and not isinstance(key, bool) else cast("str | None", key)
 
 
 def _printable(text: str) -> str:

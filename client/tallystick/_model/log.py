@@ -14,8 +14,9 @@ from typing import Final
 from tallystick._model.brief import brief, brief_fields
 from tallystick._model.causality import Observed
 from tallystick._model.consistency import Consistency as Consistency
+from tallystick._model.conversion import encode_object
 from tallystick._model.fields import Fields
-from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
+from tallystick._model.json import JSON, decode, to_time
 from tallystick._model.pickled import reads_older_pickles
 from tallystick.errors import Invalid
 from tallystick.v1 import common_pb2
@@ -140,7 +141,7 @@ class Mutation:
 
     @classmethod
     def event(
-        cls, kind: str, payload: JSONLike = None, *, cause: str = "", trace_id: str = "", schema_version: int = 0
+        cls, kind: str, payload: object = None, *, cause: str = "", trace_id: str = "", schema_version: int = 0
     ) -> Mutation:
         """Create a custom event, which is logged and does not change the state.
 
@@ -149,7 +150,7 @@ class Mutation:
         """
         if kind in ("", STATE):
             raise Invalid(f"an event's kind must be a word other than {STATE!r}", metadata={"field": "kind"})
-        payload_json = b"" if payload is None else encode(payload)
+        payload_json = b"" if payload is None else encode_object(payload)
         return cls(kind, (), payload_json, cause, trace_id, schema_version)
 
     @property

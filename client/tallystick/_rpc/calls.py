@@ -16,7 +16,7 @@ import grpc
 
 from tallystick._model.convert import READS
 from tallystick._model.events import Event
-from tallystick._model.json import check_text
+from tallystick._model.json import Key, check_text, key_text
 from tallystick._model.log import Consistency
 from tallystick._rpc.cancellation import Background, cancellations, raise_if_cancelled
 from tallystick._rpc.endpoint import Endpoint, Endpoints
@@ -151,9 +151,9 @@ class Calls:
         self.session.saw_header(answer.header)
         return answer
 
-    def key(self, given: str | None) -> str:
+    def key(self, given: Key | None) -> str:
         """Return the caller's idempotency key, or a new one. Raises `Invalid` if it is not valid text."""
-        if not given:
+        if not (given := key_text(given)):
             return self.runtime.new_key()
         check_text(idempotency_key=given)
         return given

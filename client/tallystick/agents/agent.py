@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -17,7 +17,19 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from tallystick import ops
 from tallystick._model import convert
 from tallystick._model.causality import Observed
-from tallystick._model.json import JSON, JSONLike, ObjectLike, check_text, decode, encode, pointer, to_time
+from tallystick._model.conversion import encode_object
+from tallystick._model.json import (
+    JSON,
+    JSONLike,
+    Key,
+    ObjectLike,
+    check_text,
+    decode,
+    encode,
+    key_text,
+    pointer,
+    to_time,
+)
 from tallystick._model.listings import QUESTIONS, BranchInfo, LeaseInfo
 from tallystick._model.log import (
     MAIN,
@@ -505,7 +517,7 @@ class Agent:
     async def record(
         self,
         kind: str,
-        payload: JSONLike = None,
+        payload: object = None,
         *,
         cause: str = "",
         trace_id: str = "",
@@ -596,14 +608,17 @@ class Agent:
                 `ops` or payloads for more.
         """
         plain = as_state(state)
-        seen, saved = self._seen_state, self._calls.redacted(self.name, encode(plain), is_model=plain is not state)
+        seen, saved = (
+            self._seen_state,
+            self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state),
+        )
         try:
             done = await self._saver.save(
                 saved,
                 merge_base=decode(seen) if merge else None,
                 cause=cause,
                 expected_seq=expected_seq,
-                key=idempotency_key,
+                key=key_text(idempotency_key),
                 timeout_s=timeout_s,
             )
         except BaseException:
@@ -1052,7 +1067,7 @@ class Agent:
         self,
         question: JSONLike,
         *,
-        id: str | None = None,  # noqa: A002 - as LangGraph, MCP and others call it
+        id: Key | None = None,  # noqa: A002 - as LangGraph, MCP and others call it
         response_schema: Mapping[str, JSONLike] | type | None = None,
         timeout_s: float | None = None,
     ) -> JSON:
@@ -1089,7 +1104,7 @@ class Agent:
             NotFound: The question was withdrawn.
             AlreadyExists: The agent is already asking a different question with this id.
         """
-        return await self._runs.ask(question, id, response_schema, timeout_s)
+        return await self._runs.ask(question, key_text(id), response_schema, timeout_s)
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the run, and to the step, that submitted them.
@@ -1122,7 +1137,7 @@ class Agent:
         workflow: Workflow[ResultT] | str,
         /,
         *args: object,
-        id: str | None = None,  # noqa: A002 - as other systems call it
+        id: Key | None = None,  # noqa: A002 - as other systems call it
         at: datetime | Duration | None = None,
         timeout: Duration | None = None,  # noqa: ASYNC109 - that of the run, and not of this call
         if_busy: IfBusy = "queue",
@@ -1164,11 +1179,11 @@ class Agent:
         )
         return RunHandle(self._workflows, self.name, run_id, None if isinstance(workflow, str) else workflow.types)
 
-    def get_run(self, id: str) -> RunHandle[Any]:  # noqa: A002
+    def get_run(self, id: Key) -> RunHandle[Any]:  # noqa: A002
         """Return the handle of one of this agent's runs. Nothing is sent, and its result is plain JSON."""
-        return RunHandle(self._workflows, self.name, id)
+        return RunHandle(self._workflows, self.name, key_text(id) or "")
 
-    async def send(self, message: object, *, key: str | None = None) -> None:
+    async def send(self, message: object, *, key: Key | None = None) -> None:
         """Add a message to the agent's inbox, where it stays until a workflow of the agent calls `receive`.
 
         Any client can send a message without holding the lease. Sending a message starts no run.
@@ -1178,14 +1193,14 @@ class Agent:
 
         Args:
             message: JSON of at most 512 KiB, or a value that Pydantic converts to JSON. It can't be None.
-            key: An idempotency key. Another message with the same key is dropped, until 30 days after the first one was
-                received.
+            key: An idempotency key, which is a text, a number or a UUID. Another message with the same key is dropped,
+                until 30 days after the first one was received.
 
         Raises:
             QuotaExceeded: The inbox already has 1,000 messages.
             Undecided: The message may have been stored. Repeat the call with `key=error.metadata["idempotency_key"]`.
         """
-        await handle.send(self._workflows, self._ref, message, key)
+        await handle.send(self._workflows, self._ref, message, key_text(key))
 
     @must_await
     async def receive(self, *, timeout_s: float | None = None) -> JSON:
@@ -1255,7 +1270,7 @@ class Agent:
         /,
         *args: object,
         cron: str,
-        timezone: str = "UTC",
+        timezone: str | tzinfo = "UTC",
         **kwargs: object,
     ) -> ScheduleInfo:
         """Start a run of a workflow for this agent at regular times. Setting a name again replaces its schedule.
@@ -1267,11 +1282,13 @@ class Agent:
 
         Args:
             cron: minute, hour, day of the month, month and day of the week. A sixth field in front has the seconds.
+            timezone: the name of a time zone, or its `ZoneInfo`.
 
         Raises:
             Invalid: the cron text or the time zone is not valid.
             QuotaExceeded: the agent has 100 schedules.
         """
+        timezone = str(timezone) if isinstance(timezone, tzinfo) else timezone
         check_text(name=name, cron=cron, timezone=timezone)
         return await handle.schedule(
             self._workflows, self._ref, name, *stored_call(workflow, args, kwargs), cron, timezone

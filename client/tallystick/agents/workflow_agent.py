@@ -7,7 +7,8 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
-from tallystick._model.json import JSON, encode
+from tallystick._model.conversion import encode_object
+from tallystick._model.json import JSON, encode, key_text
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
@@ -64,7 +65,7 @@ class WorkflowAgent(Agent):
     async def save(self, state: Any, **options: Any) -> Any:
         saved = await _recorded(Agent.save)(self, state, **options)
         plain = as_state(state)  # A later execution skips the write, and its next merge still needs this base.
-        self._seen_state = self._calls.redacted(self.name, encode(plain), is_model=plain is not state)
+        self._seen_state = self._calls.redacted(self.name, encode_object(plain), is_model=plain is not state)
         return saved
 
     async def step(self, name: str, effect: Effect, *args: Any, **options: Any) -> JSON:
@@ -104,7 +105,9 @@ def _recorded(write: Callable[..., Awaitable[object]]) -> Callable[..., Awaitabl
 
         async def once(key: str) -> JSON:
             return to_json(
-                await write(agent, *args, **{**options, "idempotency_key": options.get("idempotency_key") or key})
+                await write(
+                    agent, *args, **{**options, "idempotency_key": key_text(options.get("idempotency_key")) or key}
+                )
             )
 
         identity = to_json([args, {name: value for name, value in options.items() if name != "timeout_s"}])

@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Sequence
 from typing import TypeVar
 
 from tallystick._model import convert
-from tallystick._model.json import JSONLike, ObjectLike, check_text, encode
+from tallystick._model.conversion import encode_object
+from tallystick._model.json import JSONLike, ObjectLike, check_text, key_text
 from tallystick._model.log import (
     Appended,
     Mutation,
@@ -84,7 +85,7 @@ async def append(
     mutations = calls.outgoing(writer.name, mutations)
     request = state_pb2.AppendRequest(
         agent=writer.ref,
-        idempotency_key=calls.key(idempotency_key) if idempotency_key else calls.ascending_key(),
+        idempotency_key=calls.key(idempotency_key) if key_text(idempotency_key) else calls.ascending_key(),
         expected_seq=expected_seq,
         epoch=writer.fence.epoch,
         actor=writer.actor,
@@ -146,8 +147,8 @@ def checkpoint_request(
     return state_pb2.CheckpointRequest(
         name=name,
         step=step,
-        metadata=encode(metadata if metadata is not None else {}),
-        pending_calls=encode(pending_calls),
+        metadata=encode_object(metadata if metadata is not None else {}),
+        pending_calls=encode_object(pending_calls),
         observed=observed,
     )
 

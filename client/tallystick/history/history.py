@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
-from tallystick._model.json import JSONLike, check_text, decode, encode
+from tallystick._model.json import JSONLike, check_text, decode, encode, key_text
 from tallystick._model.log import DecidedMutation, SeqRange, Snapshot
 from tallystick.errors import Compacted, Invalid, Refused
 from tallystick.history.agent_like import AgentLike, Point
@@ -265,7 +265,7 @@ class History:
     ) -> MadeT | MergeResult:
         """Make a change, unless a call with this key and these arguments has made it."""
         write = KeyedWrite.of(self._key(key), *request)
-        if not key:
+        if not (key := key_text(key)):
             return await change(write)
         earlier = await write.find(self._agent, timeout_s)
         if earlier is None:  # it may still be on its way, so look again unless this attempt appends

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
-from tallystick._model.json import JSON, JSONLike
+from tallystick._model.json import JSON
 from tallystick._model.log import Mutation, Operation, Snapshot
 from tallystick._rpc.cancellation import run_uncancelled
 from tallystick._rpc.repeating import if_undecided
@@ -166,7 +166,7 @@ class Outbox:
         mutation = Mutation.of(*operations, cause=cause, trace_id=trace_id, schema_version=schema_version)
         return await self.append_many((mutation,))
 
-    async def record(self, kind: str, payload: JSONLike = None, *, cause: str = "", trace_id: str = "") -> Written:
+    async def record(self, kind: str, payload: object = None, *, cause: str = "", trace_id: str = "") -> Written:
         """Append a custom event. Raises as `append`."""
         return await self.append_many((Mutation.event(kind, payload, cause=cause, trace_id=trace_id),))
 

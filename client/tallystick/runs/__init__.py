@@ -14,7 +14,7 @@ Example:
 
 Read `replay.py` first: it has the path that every call takes. The other modules, from the program down to the nodes:
 
-    the decorator   step_decorator, step_function, retry, json_conversion, state
+    the decorator   step_decorator, step_function, retry, json_conversion, shapes, state
     a run           lifecycle (begins and ends it), scope, threads, lease, pause, pitfalls (warnings)
     its calls       run (steps and recorded calls), once_per, asking, questions, child_runs
     continuing it   identity (stored names), equal_calls, failures, stored_errors, notes, recorded_arguments

@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple, TypeAlias, cast
 
 from tallystick._inspection.stacks import callers
-from tallystick._model.json import JSONLike, decode, encode
+from tallystick._model.json import JSONLike, encode
+from tallystick._model.shaped import decode_result, encode_result
 from tallystick._model.step_names import is_bookkeeping
 from tallystick._rpc.cancellation import Background
 from tallystick._util.signatures import signature
@@ -216,7 +217,7 @@ async def _call_effect(call: _EffectCall, step: Step, policy: StepPolicy) -> JSO
 async def _complete(steps: Steps, step: Step, result: JSONLike, policy: StepPolicy) -> Exception | None:
     """Complete a step. Return the refusal of its change, or None."""
     if policy.change is not None:
-        result = decode(encode(result))
+        result = decode_result(encode_result(result))
         return await steps.changes.complete_or_postpone(
             step, result, policy.change, cause=policy.cause, timeout_s=policy.timeout_s
         )

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar, cast
 
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
+from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import CHILD, function_name, without_partial
@@ -47,7 +48,8 @@ class ChildCall:
         if not self._call.has_outcome:
             return None
         kept = cast("dict[str, Any]", self._call.result)
-        result = self._types.convert("return", kept["result"])
+        stored: Any = Shaped(kept["result"], kept["shape"]) if "shape" in kept else kept["result"]
+        result = self._types.convert("return", stored)
         await self._at_parent(self._hold())
         return kept["run"], result
 
@@ -90,10 +92,10 @@ class ChildCall:
         if self._parent.has_ended:  # The caller started the child in a task, and did not wait for it.
             return
         with suppress(Invalid, ValueError):
-            stored = to_json(result)
-            restored = self._types.validate("return", stored)
+            stored, shape = to_json(result), self._types.shapes.shape_of(result)
+            restored = self._types.validate("return", Shaped(stored, shape))
             if type(restored) is type(result) and restored == result:
-                await self._store({"run": run, "result": stored})
+                await self._store({"run": run, "result": stored, **({"shape": shape} if shape else {})})
                 await self.ended(None)
                 return
         pitfalls.child_not_kept(function_name(self._function))

@@ -1,8 +1,7 @@
-"""Convert the arguments and results of steps to JSON, and results back to their annotated types.
+"""Convert stored arguments and results back to their annotated types. `_model/conversion.py` makes their JSON.
 
-- Equal values give the same JSON in every process: sets are sorted, since their order differs between processes.
-- Pydantic, if it is installed, converts what JSON does not have, such as models and times. Dataclasses, enums,
-  tuples, sets and keys that are not strings do not need it.
+- Pydantic, if it is installed, does most of it. The types of the standard library's containers don't need it.
+- What the JSON doesn't say comes from the value's shape (`shapes.py`). What still differs is logged.
 - A result that does not fit its annotation is returned as JSON: the step has happened, so it must not fail.
 """
 
@@ -11,28 +10,36 @@ from __future__ import annotations
 import collections
 import dataclasses
 import enum
-import inspect
+import functools
 import logging
 import types
 import typing
 import warnings
 from collections import abc
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import datetime
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import orjson
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.json import JSON, MAX_DEPTH, PayloadRef, decode, dumps, encode
+from tallystick._model.conversion import argument_json as argument_json
+from tallystick._model.conversion import is_argument as is_argument
+from tallystick._model.conversion import is_model
+from tallystick._model.conversion import sent_json as sent_json
+from tallystick._model.conversion import to_json as to_json
+from tallystick._model.json import JSON, PayloadRef, decode, encode
 from tallystick._model.secret import Secret
+from tallystick._model.shaped import Shaped, without_shape
 from tallystick._util.signatures import annotation, field_annotations
-from tallystick.errors import Invalid, Reason
+from tallystick.errors import Invalid
+from tallystick.runs.shapes import Shapes
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-_KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
 _JSON_TYPES: Final = (str, int, float, bool, None, type(None), dict, list, object, Any)
 """Annotations whose values JSON returns unchanged."""
 
@@ -49,52 +56,7 @@ _MAPPINGS: Final[Mapping[object, type]] = {
 }
 _WRAPPERS: Final = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final)
 
-_SCALARS: Final = _KEPT | {float}
-
-
-def to_json(value: object) -> JSON:
-    """Return the JSON value for an argument or a result.
-
-    Raises:
-        Invalid: it cannot be converted; the message names the type.
-    """
-    converted = _convert(value, 0)
-    text = encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
-    return decode(text) if b"secret" in text else converted  # That replaces each `Secret` by its reference.
-
-
-def sent_json(value: object) -> JSON:
-    """Do the same as `to_json` for an argument of a workflow or a message, but leave each `Secret` in its place.
-
-    `encode` takes those, and only they may be stored as references.
-    """
-    converted = _convert(value, 0)
-    encode(converted)
-    return converted
-
-
-def argument_json(value: object) -> JSON:
-    """Do the same as `to_json`, but with text for bytes in UTF-8: both name the same call."""
-    return _with_text(to_json(value))
-
-
-def is_argument(value: object, converted: JSON) -> bool:
-    """Return whether `argument_json(value)` equals `converted`. A value that is JSON itself needs no conversion."""
-    with suppress(TypeError):
-        if orjson.dumps(value) == orjson.dumps(converted):
-            return True
-    return argument_json(value) == converted
-
-
-def _with_text(value: JSON) -> JSON:
-    if isinstance(value, dict):
-        return {key: _with_text(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_with_text(item) for item in value]
-    if isinstance(value, bytes):
-        with suppress(UnicodeDecodeError):
-            return value.decode()
-    return value
+_SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 class Types:
@@ -106,48 +68,87 @@ class Types:
         self._annotations: dict[str, object] = {}
         self._adapters: dict[int, tuple[object, TypeAdapter[object] | None]] = {}
         self._from_json = _FromJson(self._other_class)
-        self._has_warned = False
+        self._from_input = _FromJson(self._other_class, _input_scalar)
+        self._warned: set[str] = set()
+        self.shapes: Final = Shapes(self._as_type, self._from_json.convert)
 
     def is_json(self, name: str) -> bool:
         """Return whether values of the parameter `name`, or of "return", need no conversion."""
         return _is_json_type(self._annotation(name))
 
     def result_json(self, result: object) -> JSON:
-        """Do the same as `to_json` for a result of the function, and log once if it will not come back as it is."""
-        converted = to_json(result)
-        if not self._has_warned and (found := self._loss(result, converted)) is not None:
-            self._has_warned = True
+        """Return what is stored for a result of the function, and log once if it will not come back as it is."""
+        stored = to_json(result)
+        if not self.is_json("return") and (shape := self.shapes.shape_of(result)):
+            stored = cast("JSON", Shaped(stored, shape))
+        self.log_loss(f"step {self._shown}", "return", result, stored)
+        return stored
+
+    def log_loss(self, owner: str, name: str, value: object, stored: JSON) -> None:
+        """Log once if the value of the parameter `name`, or of "return", will not come back as it is."""
+        if name not in self._warned and (found := self._loss(name, value, stored)) is not None:
+            self._warned.add(name)
             # This is no `warnings.warn`, which a filter can turn into an error of a step that has happened.
-            logger.warning("step %s: %s", self._shown, found.advice(has_pydantic=_has_pydantic()))
-        return converted
+            logger.warning("%s: %s", owner, found.advice(name, has_pydantic=_has_pydantic()))
 
     def convert(self, name: str, value: JSON) -> object:
         """Return the value of the parameter `name`, or of "return", as it is annotated."""
         try:
             return self.validate(name, value)
         except ValueError as error:
-            place = "the result" if name == "return" else f"the argument {name!r}"
-            warnings.warn(
-                f"{self._shown}: {place} does not fit its annotation ({type(error).__name__}), and is returned as JSON",
-                RuntimeWarning,
-                stacklevel=2,
-            )
-            return value
+            return self.unfit(name, value, error)
 
-    def validate(self, name: str, value: JSON) -> object:
-        """Do the same as `convert`, but raise `ValueError` if the value does not fit."""
-        if self.is_json(name):
-            return value
+    def unfit(self, name: str, value: JSON, error: ValueError) -> object:
+        """Warn that a value does not fit its annotation, and return it as JSON."""
+        text = f"the {_place(name)} does not fit its annotation ({type(error).__name__}), and is returned as JSON"
+        warnings.warn(f"{self._shown}: {text}", RuntimeWarning, stacklevel=3)
+        return without_shape(value)
+
+    def validate(self, name: str, value: JSON | Shaped, *, checks_json: bool = False) -> object:
+        """Do the same as `convert`, but raise `ValueError` if the value does not fit.
+
+        Args:
+            checks_json: also check annotations such as `int`, whose values need no conversion.
+        """
         wanted = self._annotation(name)
+        if self.is_json(name):
+            return self._from_json.convert(wanted, without_shape(value)) if checks_json else without_shape(value)
+        if isinstance(value, Shaped):
+            return self.shapes.restore(wanted, value.value, value.shape)
+        return self._as_type(wanted, value)
+
+    def fit(self, name: str, value: JSON, text: str | None) -> object:
+        """Return an argument from HTTP or the command line as it is annotated, or raise `ValueError`.
+
+        The first of these that fits is used: the value, the text that was typed for it, and the value with numbers in
+        place of their text or the other way round.
+        """
+        with suppress(ValueError):
+            fitting = self.validate(name, value, checks_json=True)
+            if text is None or not isinstance(fitting, Decimal):  # A float has lost digits of the text.
+                return fitting
+        if text is not None:
+            with suppress(ValueError):
+                return self.validate(name, text, checks_json=True)
+        wanted = self._annotation(name)
+        if self.is_json(name) or self._adapter(wanted) is None:
+            return self._from_input.convert(wanted, value)
+        return self.validate(name, _other_form(value))
+
+    def _as_type(self, wanted: object, value: JSON) -> object:
         adapter = self._adapter(wanted)
         return self._from_json.convert(wanted, value) if adapter is None else _validate(adapter, value)
 
-    def _loss(self, result: object, converted: JSON) -> _Loss | None:
-        if _first_loss(result, converted) is None:  # it is JSON, and gets the type that its annotation asks for
+    def _loss(self, name: str, value: object, stored: JSON | Shaped) -> _Loss | None:
+        plain = without_shape(stored)
+        if _first_loss(value, plain) is None:  # it is JSON, and gets the type that its annotation asks for
             return None
         try:
-            return _first_loss(result, self.validate("return", decode(encode(converted))))
-        except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the result is stored
+            copy = decode(encode(plain))
+            return _first_loss(
+                value, self.validate(name, Shaped(copy, stored.shape) if isinstance(stored, Shaped) else copy)
+            )
+        except Exception:  # noqa: BLE001 - validators may raise anything; `convert` reports it once the value is stored
             return None
 
     def _annotation(self, name: str) -> object:
@@ -161,8 +162,32 @@ class Types:
         return self._adapters[id(wanted)][1]
 
     def _other_class(self, kind: type, value: JSON) -> object:
+        if is_model(value) and kind in type(value).__mro__:  # `Shapes` has built it.
+            return value
         adapter = self._adapter(kind)
+        if adapter is not None and to_json(value) != value:  # It has such models in it.
+            return adapter.validate_python(value)
         return value if adapter is None else _validate(adapter, value)
+
+
+def log_message_loss(message: object, converted: JSON) -> None:
+    """Log once for each type if a message has a value that `receive` will return as another one."""
+    if (found := _first_loss(message, converted)) is not None:
+        _log_message_loss(found.returned.__qualname__, found.restored.__qualname__)
+
+
+@functools.lru_cache(maxsize=100)
+def _log_message_loss(sent: str, received: str) -> None:
+    logger.warning(
+        "a message has a value of type %s, which `receive` returns as %s, since messages are JSON. Convert it before "
+        'you send it, for a model with model_dump(mode="json", exclude_unset=True)',
+        sent,
+        received,
+    )
+
+
+def _place(name: str) -> str:
+    return "result" if name == "return" else f"argument {name!r}"
 
 
 def _has_pydantic() -> bool:
@@ -223,84 +248,18 @@ def _is_json_type(wanted: object) -> bool:
     return wanted in _JSON_TYPES or isinstance(wanted, typing.ForwardRef)  # the inner part of a recursive alias
 
 
-def _convert(value: object, depth: int) -> JSON:
-    kind = type(value)
-    if kind in _KEPT:
-        return cast("JSON", value)
-    if depth >= MAX_DEPTH:
-        raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
-    if isinstance(value, Secret):
-        return cast("JSON", value)
-    if isinstance(value, enum.Enum):
-        return _convert(value.value, depth)
-    if isinstance(value, float):
-        return float(value)
-    if isinstance(value, int | str):  # a subclass
-        return int(value) if isinstance(value, int) else str(value)
-    if isinstance(value, Mapping):
-        return _object(value, depth)
-    if isinstance(value, list | tuple):
-        return [_convert(item, depth + 1) for item in value]
-    if isinstance(value, set | frozenset):
-        return sorted((_convert(item, depth + 1) for item in value), key=_sort_key)
-    return _convert_other(value, depth)
-
-
-def _object(value: Mapping[Any, object], depth: int) -> dict[str, JSON]:
-    converted = {_key(key): _convert(item, depth + 1) for key, item in value.items()}
-    if len(converted) < len(value):
-        raise _refused(value, "two of its keys have the same text")
-    return converted
-
-
-def _key(key: object) -> str:
-    if type(key) is str:
-        return key
-    converted = _convert(key.to_json() if isinstance(key, Secret) else key, 0)
-    return converted if isinstance(converted, str) else encode(converted).decode()
-
-
-def _sort_key(value: JSON) -> bytes:
-    return dumps(_with_text(value), orjson.OPT_SORT_KEYS)
-
-
-def _convert_other(value: object, depth: int) -> JSON:
-    """Convert models, dataclasses, and what Pydantic can convert."""
-    if isinstance(value, type):
-        raise _refused(value)
-    dump = getattr(value, "model_dump", None)
-    if callable(dump):
-        return _convert(dump(by_alias=True, round_trip=True), depth + 1)
-    if dataclasses.is_dataclass(value):
-        fields = [each.name for each in dataclasses.fields(value) if each.init]
-        return {name: _convert(getattr(value, name), depth + 1) for name in fields}
-    if isinstance(value, Iterator) or callable(value) or inspect.isawaitable(value):
-        raise _refused(value)
-    try:
-        from pydantic_core import PydanticSerializationError, to_jsonable_python
-    except ImportError:
-        raise _refused(value, "Pydantic, which converts more types, is not installed") from None
-    try:
-        return decode(encode(to_jsonable_python(value)))
-    except (PydanticSerializationError, UnicodeDecodeError):
-        raise _refused(value) from None
-
-
-def _refused(value: object, why: str = "") -> Invalid:
-    named = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
-    why = f" ({why})" if why else ""
-    return Invalid(f"a value of type {named} cannot be converted to JSON{why}", reason=Reason.INVALID_JSON)
-
-
 class _FromJson:
     """Converts JSON to the types of the standard library, where Pydantic is missing or doesn't know the annotation.
 
     Args:
         other: converts a value to a class that is not one of the standard library.
+        scalar: converts a value to a number, a text or a truth value. By default, it has to be one already.
     """
 
-    def __init__(self, other: Callable[[type, JSON], object]) -> None:
-        self._other = other
+    def __init__(
+        self, other: Callable[[type, JSON], object], scalar: Callable[[type, JSON], object] | None = None
+    ) -> None:
+        self._other, self._scalar = other, scalar or _scalar
         self._fields: dict[type, dict[str, object]] = {}
 
     def convert(self, annotation: Any, value: JSON) -> object:
@@ -340,7 +299,7 @@ class _FromJson:
             return self._members(kind, _expect(dict, value))
         if issubclass(kind, enum.Enum):
             return _construct(kind, value)
-        return _scalar(kind, value) if kind in _SCALARS else self._other(kind, value)
+        return self._scalar(kind, value) if kind in _SCALARS else self._other(kind, value)
 
     def _first_fitting(self, members: tuple[Any, ...], value: JSON) -> object:
         """Return the value as a member of a union. Of several dataclasses, one that has all its fields comes first."""
@@ -394,6 +353,23 @@ def _scalar(kind: type, value: JSON) -> object:
     return _expect(kind, value)
 
 
+def _input_scalar(kind: type, value: JSON) -> object:
+    with suppress(ValueError):
+        return _scalar(kind, value)
+    other = _other_form(value)
+    return float(other) if kind is float and type(other) is int else _expect(kind, other)
+
+
+def _other_form(value: JSON) -> JSON:
+    """Return the number or truth value that a text spells, the text of an integer, or a whole float as an integer."""
+    with suppress(orjson.JSONDecodeError):
+        if isinstance(value, str) and isinstance(spelled := orjson.loads(value), int | float):
+            return spelled
+    if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+        return int(value)
+    return str(value) if type(value) is int else value
+
+
 def _expect(kind: type, value: JSON) -> Any:
     if type(value) is not kind:
         raise ValueError(f"expected {kind.__name__}, but found {type(value).__name__}")
@@ -413,18 +389,19 @@ class _Loss(NamedTuple):
     returned: type
     restored: type
 
-    def advice(self, *, has_pydantic: bool) -> str:
+    def advice(self, name: str, *, has_pydantic: bool) -> str:
         """Return what happens, and what to do about it."""
         returned, restored = self.returned.__qualname__, self.restored.__qualname__
+        place, what = _place(name), "result" if name == "return" else "argument"
         if self.returned is self.restored:
             return (
-                f"its result has a value of type {returned} that is different once it is stored as JSON. "
-                "A run gets the stored value, so return only what JSON can hold"
+                f"its {place} has a value of type {returned} that is different once it is stored as JSON. "
+                "A run gets the stored value, so use only what JSON can hold"
             )
         install = "" if has_pydantic else " Dataclasses need no extra; most other classes need tallystick[pydantic]."
         return (
-            f"its result has a value of type {returned}, which a run gets as {restored}, since results are stored as "
-            f"JSON. Annotate the result with its exact type, and import that type outside `if TYPE_CHECKING`.{install}"
+            f"its {place} has a value of type {returned}, which a run gets as {restored}, since {what}s are stored as "
+            f"JSON. Annotate the {what} with its exact type, and import that type outside `if TYPE_CHECKING`.{install}"
         )
 
 
@@ -435,12 +412,18 @@ def _first_loss(returned: object, restored: object) -> _Loss | None:
         return None
     if kind is not type(restored) and {kind, type(restored)} != {int, float}:  # a field of type float takes an int
         return _Loss(kind, type(restored))
+    if isinstance(returned, datetime) and _has_zone_rules(returned) != _has_zone_rules(cast("datetime", restored)):
+        return _Loss(type(returned.tzinfo), type(cast("datetime", restored).tzinfo))
     parts, restored_parts = (None, None) if kind in _SCALARS else (_parts(returned), _parts(restored))
     if parts is None or restored_parts is None:
         return None if returned == restored else _Loss(kind, kind)
     if len(parts) != len(restored_parts):
         return _Loss(kind, kind)
     return next(filter(None, map(_first_loss, parts, restored_parts)), None)
+
+
+def _has_zone_rules(time: datetime) -> bool:
+    return time.tzinfo is not None and time.tzinfo.utcoffset(None) is None
 
 
 def _parts(value: object) -> list[object] | None:

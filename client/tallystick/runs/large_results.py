@@ -9,9 +9,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.json import JSON, PAYLOAD, JSONLike, PayloadRef, decode, dumps, encode
+from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
 from tallystick.errors import Invalid, Reason
 from tallystick.payloads.payloads import Payloads
 from tallystick.secrets import escaping
@@ -49,8 +50,10 @@ class LargeResults:
         self.guard: Final = guard
         self._resolver = guard if guard is not None and guard.fetcher.sources else None
 
-    def text(self, result: JSONLike) -> bytes:
+    def text(self, result: JSONLike | Shaped) -> bytes:
         """Return a result as the JSON text that is stored, which has no secrets. Raises `Invalid` if it is not JSON."""
+        if isinstance(result, Shaped):
+            return text_with_shape(self.text(result.value), result.shape)
         text = encode(result)
         if escaping.may_have_references(text):
             text = dumps(escaping.fully_escaped(decode(text)) if self._resolver else escaping.escaped(result))
@@ -60,6 +63,9 @@ class LargeResults:
 
     async def restored(self, text: bytes, timeout_s: float | None = None) -> JSON:
         """Return a stored result as the program gets it: with the secrets that `text` replaced by references."""
+        return cast("JSON", with_stored_shape(await self._resolved(text, timeout_s), text))
+
+    async def _resolved(self, text: bytes, timeout_s: float | None) -> JSON:
         if not escaping.may_have_references(text):
             return decode(text)
         stored = decode(escaping.with_visible_escapes(text))

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
+from tallystick._model.json import JSON, JSONLike, decode, to_time
 from tallystick._model.step_names import ERROR, ERROR_CHARS, is_error
 from tallystick._util.caller_thread import Submit
 from tallystick.errors import Invalid, TallystickError, Unavailable, Undecided
@@ -295,7 +296,7 @@ class Runs:
         timeout_s: float | None,
     ) -> JSON:
         """Ask a person. See `Agent.ask`."""
-        value, schema = decode(encode(question)), schema_of(response_schema)
+        value, schema = decode(encode_object(question)), schema_of(response_schema)
         scope, agent = CURRENT.get(), self._agent
         if scope is not None and scope.run.agent == self._key and (question_id is None or not scope.run.has_ended):
             return await scope.run.ask(scope, value, schema, timeout_s, question_id)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from tallystick import ops
 from tallystick._cluster.listings import agent_pages
+from tallystick._model.conversion import encode_object
 from tallystick._model.digests import digest_of
 from tallystick._model.events import MutationEvent
 from tallystick._model.json import JSON, JSONLike, decode, encode, to_time
@@ -118,13 +119,13 @@ def schema_of(schema: Mapping[str, JSONLike] | type | None) -> JSON:
     return document
 
 
-def check_answer(question: Question, answer: JSONLike) -> JSON:
+def check_answer(question: Question, answer: object) -> JSON:
     """Return the answer as JSON, if it fits the question.
 
     Raises:
         Invalid: it does not fit, or is too large.
     """
-    text = encode(answer)
+    text = encode_object(answer)
     value = decode(text)
     if len(text) > QUESTION_BYTES:
         raise Invalid(f"the answer has {len(text)} bytes; the limit is {QUESTION_BYTES}", reason=Reason.TOO_LARGE)
@@ -199,7 +200,7 @@ class Questions:
     async def answer(
         self,
         question_id: str,
-        answer: JSONLike,
+        answer: object,
         agent: str | None,
         timeout_s: float | None,
         cause: str = "",

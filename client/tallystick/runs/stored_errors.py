@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from types import MemberDescriptorType
@@ -18,6 +18,7 @@ from typing import Any, Final, NoReturn, cast
 
 from tallystick._model.json import JSON, PAYLOAD, decode, dumps, encode
 from tallystick.errors import Invalid
+from tallystick.runs.identity import module_name
 
 VALUE_BYTES: Final = 64 * 1024
 """Maximum size of the message of a remembered error, and of each of its arguments and attributes, as JSON text."""
@@ -43,6 +44,11 @@ _OUTLINE_BYTES: Final = 200
 _CREDENTIALS: Final = re.compile(r"auth|api_?key|cookie|credential|header|passw|secret|token$", re.IGNORECASE)
 """Errors of HTTP clients carry their request, and often the client. Fields with such names are not stored."""
 
+_HARMLESS_HEADER: Final = re.compile(
+    r"retry-after(-ms)?|x-should-retry|content-type|date|(x-)?request-id|(x-|anthropic-)?rate-?limit(-[a-z-]+)?"
+)
+"""Of the headers in an error, only these are stored."""
+
 _PYDANTIC: Final = ["pydantic_core._pydantic_core", "ValidationError"]
 
 
@@ -64,7 +70,8 @@ def _outline(stored: dict[str, Any]) -> dict[str, Any]:
 
     attributes = {name: small(value) for name, value in stored["attributes"].items()}
     args = [small(each) for each in stored["args"]]
-    return {"classes": stored["classes"], "message": stored["message"], "args": args, "attributes": attributes}
+    kept = {key: stored[key] for key in ("classes", "script", "message") if key in stored}
+    return kept | {"args": args, "attributes": attributes}
 
 
 def _stored_error(error: BaseException, depth: int) -> dict[str, Any]:
@@ -76,6 +83,8 @@ def _stored_error(error: BaseException, depth: int) -> dict[str, Any]:
         "args": [_stored(each, depth) for each in error.args[:PARTS]],
         "attributes": {name: _stored_field(name, value, depth) for name, value in islice(_fields(error), PARTS)},
     }
+    if script := next((module_name(each) for each in type(error).__mro__ if _class_name(each)[0] == "__main__"), ""):
+        stored["script"] = script
     if isinstance(error, BaseExceptionGroup):
         members = error.exceptions if depth < _GROUP_DEPTH else _leaves(error)
         stored["members"] = [_stored_error(each, depth + 1) for each in _chosen(members)]
@@ -97,9 +106,10 @@ def rebuilt_error(stored: dict[str, Any], note: str = "") -> Exception:
 
 def _any_error(stored: dict[str, Any], note: str = "") -> BaseException:
     members = [_any_error(each) for each in stored.get("members", ())]
-    fields = {name: _rebuilt(value, name) for name, value in stored["attributes"].items()}
+    script = stored.get("script", "")
+    fields = {name: _rebuilt(value, name, script) for name, value in stored["attributes"].items()}
     if "members" not in stored:
-        fields["args"] = tuple(_rebuilt(each, "an argument") for each in stored["args"])
+        fields["args"] = tuple(_rebuilt(each, "an argument", script) for each in stored["args"])
     if "cause" in stored:
         fields["__cause__"] = _any_error(stored["cause"])
     notes = fields.pop("__notes__", None)  # `add_note` and tracebacks need a list here.
@@ -107,7 +117,7 @@ def _any_error(stored: dict[str, Any], note: str = "") -> BaseException:
         fields["__notes__"] = notes
     for names in stored["classes"]:
         with suppress(Exception):  # This class can't be made without its `__init__`, so the next one is tried.
-            if (kind := _find_class(names, BaseException)) is not None:
+            if (kind := _find_class(names, BaseException, script)) is not None:
                 return _error_of(kind, stored, members, fields)
     return _error_of(Exception, stored, members, fields)
 
@@ -217,6 +227,25 @@ class _TrueRemains(_Remains):
         return True
 
 
+class _Headers(dict[str, str]):
+    """The harmless headers of a remembered error, by their names in any case. Reading another one raises `Invalid`."""
+
+    def __getitem__(self, name: str) -> str:
+        return super().__getitem__(self._kept(name))
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(self._kept(str(name)))
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return super().get(self._kept(name), default)
+
+    @staticmethod
+    def _kept(name: str) -> str:
+        if not _HARMLESS_HEADER.fullmatch(name.lower()):
+            raise _not_kept(f"the header {name}")
+        return name.lower()
+
+
 def _not_kept(place: str) -> Invalid:
     return Invalid(
         f"the run remembers this error from before a restart, but {place} could not be stored with it. Catch the "
@@ -240,6 +269,12 @@ def _is_name(name: object) -> bool:
 
 
 def _stored_field(name: str, value: object, depth: int) -> list[Any]:
+    if name in ("headers", "hdrs"):  # The second is the name in `urllib`.
+        with suppress(Exception):  # They may be of any type.
+            given = ((key.lower(), each) for key, each in cast("Mapping[str, str]", value).items())
+            kept = dict(islice(((key, each) for key, each in given if _HARMLESS_HEADER.fullmatch(key)), PARTS))
+            if _is_json(kept):
+                return ["headers", kept]  # To 0.3.0, every unknown kind means "lost".
     return ["lost"] if value is not None and _CREDENTIALS.search(name) else _stored(value, depth)
 
 
@@ -272,20 +307,22 @@ def _described(value: object, depth: int) -> list[Any]:
     return ["object", kept, others if len(others) <= PARTS else None, is_true]
 
 
-def _rebuilt(stored: list[Any], place: str) -> object:
+def _rebuilt(stored: list[Any], place: str, script: str = "") -> object:
     match stored:
         case ["json", value]:
             return value
         case ["enum", names, value]:
             with suppress(Exception):  # The enum may have lost this member.
-                return value if (kind := _find_class(names, enum.Enum)) is None else kind(value)
+                return value if (kind := _find_class(names, enum.Enum, script)) is None else kind(value)
             return value
+        case ["headers", headers]:
+            return _Headers(headers)
         case ["error", error]:
             return _any_error(error)
         case ["tuple", items]:
-            return tuple(_rebuilt(each, place) for each in items)
+            return tuple(_rebuilt(each, place, script) for each in items)
         case ["object", fields, others, is_true]:
-            rebuilt = {name: _rebuilt(each, name) for name, each in fields.items()}
+            rebuilt = {name: _rebuilt(each, name, script) for name, each in fields.items()}
             return (_TrueRemains if is_true else _Remains)(place.lstrip("_"), stored, rebuilt, others)
     return _Remains(place.lstrip("_"), stored, {}, None)
 
@@ -325,18 +362,28 @@ def _class_name(kind: type) -> list[str]:
     return [kind.__module__.replace("__mp_main__", "__main__"), kind.__qualname__]
 
 
-def _find_class(names: list[str], base: type) -> Any:
-    """Return the class with these names if this process has it, or None."""
+def _find_class(names: list[str], base: type, script: str = "") -> Any:
+    """Return the class with these names if this process has it, or None.
+
+    A file may run as a script in one process and be imported in another. Its classes are then found by the name of the
+    file, as its steps are.
+
+    Args:
+        script: the module that `__main__` stood for in the process that stored the names.
+    """
     found = getattr(sys.modules.get(names[0]), "__dict__", {}).get(names[1])
     if isinstance(found, type) and issubclass(found, base):
         return found
+    file, of_same_file = (script if names[0] == "__main__" else names[0]).rpartition(".")[2], None
     left = [base]  # It may be defined in a class or a function, or by the SDK of a service at run time.
     while left:
         kind = left.pop()
-        if _class_name(kind) == names:
+        if (own := _class_name(kind)) == names:
             return kind
+        if own[1] == names[1] and "__main__" in (own[0], names[0]) and module_name(kind).rpartition(".")[2] == file:
+            of_same_file = of_same_file or kind
         left += type.__subclasses__(kind)
-    return None
+    return of_same_file
 
 
 def _new(kind: type, stored: dict[str, Any], members: list[BaseException]) -> BaseException:

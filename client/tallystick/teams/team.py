@@ -13,9 +13,10 @@ from functools import partial
 from typing import Final
 
 from tallystick._model import convert
+from tallystick._model.conversion import encode_object
 from tallystick._model.cursor import Cursor
 from tallystick._model.events import ForkedEvent
-from tallystick._model.json import ObjectLike, check_text, encode
+from tallystick._model.json import ObjectLike, check_text
 from tallystick._model.listings import QUESTIONS
 from tallystick._model.log import (
     MAIN,
@@ -99,7 +100,7 @@ class Team:
                 team_pb2.TeamContext(name=context, cursor=cursor.message())
                 for context, cursor in sorted((contexts or {}).items())
             ],
-            metadata=encode(metadata if metadata is not None else {}),
+            metadata=encode_object(metadata if metadata is not None else {}),
             idempotency_key=self._calls.key(idempotency_key),
             actor=self._actor,
         )

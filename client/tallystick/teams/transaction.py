@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from tallystick._model import convert
-from tallystick._model.json import JSONLike, check_text
+from tallystick._model.json import check_text
 from tallystick._model.log import MAIN, Mutation, Operation
 from tallystick._model.owned_names import owner_of
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
@@ -57,7 +57,7 @@ class TransactionPart:
         return self.add(Mutation.of(*operations, cause=cause, trace_id=trace_id, schema_version=schema_version))
 
     def record(
-        self, kind: str, payload: JSONLike = None, *, cause: str = "", trace_id: str = "", schema_version: int = 0
+        self, kind: str, payload: object = None, *, cause: str = "", trace_id: str = "", schema_version: int = 0
     ) -> TransactionPart:
         """Add a custom event, as `Agent.record` does.
 

@@ -16,7 +16,9 @@ from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
 from tallystick._blocking.portal import Portal
+from tallystick._model.conversion import encode_object
 from tallystick._model.json import JSON, JSONLike, decode, encode
+from tallystick._model.shaped import decode_result, encode_result
 from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await
 from tallystick.leases.write_epoch import PauseGate
@@ -113,7 +115,7 @@ class TestAgent:
     ) -> JSON:
         """Return the answer that was given to `run`."""
         scope = CURRENT.get() or self._scope
-        return await scope.run.ask(scope, decode(encode(question)), schema_of(response_schema), timeout_s, id)
+        return await scope.run.ask(scope, decode(encode_object(question)), schema_of(response_schema), timeout_s, id)
 
     def executor(self, max_workers: int | None = None) -> ThreadPoolExecutor:
         """Return a pool of threads whose tasks belong to the code that submitted them."""
@@ -196,12 +198,12 @@ class _Memory:
         shown: Mapping[str, JSON] | None = None,  # noqa: ARG002
     ) -> JSON:
         if name not in self._results:
-            self._results[name] = encode(await effect(hashlib.sha256(name.encode()).hexdigest()[:32]))
+            self._results[name] = encode_result(await effect(hashlib.sha256(name.encode()).hexdigest()[:32]))
             for operation in (change() if change is not None else None) or ():
                 changed = apply_operation(decode(encode(self._state)), operation)
                 self._state.clear()
                 self._state.update(cast("dict[str, JSON]", changed))
-        return decode(self._results[name])
+        return decode_result(self._results[name])
 
     async def store_begin(self, name: str) -> None:
         """Begins are not stored."""
@@ -213,7 +215,9 @@ class _Memory:
         return decode(encode(self._state))
 
     async def find(self, name: str) -> StoredStep | None:
-        return StoredStep(is_completed=True, result=decode(self._results[name])) if name in self._results else None
+        return (
+            StoredStep(is_completed=True, result=decode_result(self._results[name])) if name in self._results else None
+        )
 
 
 @contextmanager

@@ -349,6 +349,7 @@ class StartRunRequest(_message.Message):
     CONTINUES_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
+    DETAILED_ARGUMENTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -363,6 +364,8 @@ class StartRunRequest(_message.Message):
     actor: _builtins.str
     inherits_cancel: _builtins.bool
     """The code of the parent has not got a cancel yet. So a cancel that is stored for the parent reaches this run too."""
+    detailed_arguments: _builtins.bytes
+    """`arguments` with further keys, which don't identify the run. It is stored in their place once all nodes know it."""
     @_builtins.property
     def agent(self) -> _common_pb2.AgentRef: ...
     @_builtins.property
@@ -382,10 +385,11 @@ class StartRunRequest(_message.Message):
         continues: _builtins.bool = ...,
         actor: _builtins.str = ...,
         inherits_cancel: _builtins.bool = ...,
+        detailed_arguments: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "parent", b"parent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "agent", b"agent", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "delay_ms", b"delay_ms", "detailed_arguments", b"detailed_arguments", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

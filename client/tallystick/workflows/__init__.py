@@ -3,6 +3,7 @@
 `decorator.py` names a function, `store.py` starts runs and sends messages, and `handle.py` follows one run. `worker.py`
 claims runs. Each gets an `Execution`, which uses the steps of `tallystick.runs`, `agents/workflow_agent.py`, and:
 
+    arguments.py       reads the stored arguments
     code.py            runs the function, and asks `tallystick._inspection` what its tasks do
     control.py         adds the last three parts to the path of a call, which is in `runs/replay.py`
     waits.py           sleeps, and waits for messages, answers and other runs

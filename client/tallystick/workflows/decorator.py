@@ -5,14 +5,15 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import Any, Final, Generic, TypeVar, overload
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
 from tallystick._util.signatures import signature
 from tallystick.errors import Invalid
-from tallystick.runs.json_conversion import Types, sent_json
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.step_function import is_async, is_generator
+from tallystick.workflows.arguments import Arguments, Input, read_arguments
 
 ResultT = TypeVar("ResultT")
 
@@ -54,19 +55,51 @@ class Workflow(Generic[ResultT]):
         """Raise `TypeError` if the function cannot be called with an agent and these arguments."""
         self._bind(None, args, kwargs)
 
-    def with_arguments(self, agent: object, stored: JSON) -> Callable[[], Any]:
-        """Return the call of the function with stored arguments, which get the types of their annotations."""
-        given = cast("dict[str, Any]", stored)
-        bound = self._bind(agent, given.get("args", ()), given.get("kwargs", {}))
+    def with_arguments(self, agent: object, stored: JSON, *, is_strict: bool = False) -> Callable[[], Any]:
+        """Return the call of the function with stored arguments, which get the types of their annotations.
+
+        Raises:
+            Invalid: an argument doesn't fit its annotation, and `is_strict` is set.
+        """
+        bound = self._mapped(agent, *read_arguments(stored), functools.partial(self._argument, is_strict=is_strict))
+        return functools.partial(self.function, *bound.args, **bound.kwargs)
+
+    def _argument(self, name: str, stored: Any, *, is_strict: bool) -> object:
+        try:
+            if isinstance(stored, Input):
+                return self.types.fit(name, stored.value, stored.text)
+            return self.types.validate(name, stored, checks_json=is_strict)
+        except ValueError as error:
+            if not is_strict:
+                return self.types.unfit(name, stored.value if isinstance(stored, Input) else stored, error)
+        raise Invalid(
+            f"workflow {self.name}: the argument {name!r} does not fit its annotation. Start a run with another value",
+            metadata={"field": name},
+        )
+
+    def _log_losses(self, arguments: Arguments) -> None:
+        args, kwargs = read_arguments(arguments.identity | arguments.details)
+        self._mapped(
+            None,
+            list(zip(arguments.args, args, strict=True)),
+            {name: (arguments.kwargs[name], each) for name, each in kwargs.items()},
+            lambda name, pair: self.types.log_loss(f"workflow {self.name}", name, *pair),
+        )
+
+    def _mapped(
+        self, agent: object, args: Sequence[object], kwargs: Mapping[str, object], convert: Callable[[str, Any], object]
+    ) -> inspect.BoundArguments:
+        """Bind arguments, and replace each by what `convert` returns for its parameter's name and for it."""
+        bound = self._bind(agent, args, kwargs)
         for name, value in list(bound.arguments.items())[1:]:
             kind = self._signature.parameters[name].kind
             if kind is inspect.Parameter.VAR_POSITIONAL:
-                bound.arguments[name] = tuple(self.types.convert(name, each) for each in value)
+                bound.arguments[name] = tuple(convert(name, each) for each in value)
             elif kind is inspect.Parameter.VAR_KEYWORD:
-                bound.arguments[name] = {key: self.types.convert(name, each) for key, each in value.items()}
+                bound.arguments[name] = {key: convert(name, each) for key, each in value.items()}
             else:
-                bound.arguments[name] = self.types.convert(name, value)
-        return functools.partial(self.function, *bound.args, **bound.kwargs)
+                bound.arguments[name] = convert(name, value)
+        return bound
 
     def _bind(self, agent: object, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
         try:
@@ -144,7 +177,9 @@ def workflow(
     return Workflow(function, name, max_recoveries, strict)
 
 
-def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapping[str, object]) -> tuple[str, JSON]:
+def stored_call(
+    named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapping[str, object]
+) -> tuple[str, Arguments]:
     """Return the name of a workflow and its arguments as they are stored.
 
     Raises:
@@ -158,10 +193,13 @@ def stored_call(named: Workflow[Any] | str, args: Sequence[object], kwargs: Mapp
     name = named if isinstance(named, str) else named.name
     check_text(workflow=name)
     try:
-        return name, sent_json({"args": args, "kwargs": dict(sorted(kwargs.items()))})
+        arguments = Arguments.of(args, kwargs, Types(lambda: None) if isinstance(named, str) else named.types)
     except Invalid as error:
         text = f"an argument of workflow {name}: {error.message}. Connections belong into globals"
         raise Invalid(text, reason=error.reason, metadata=error.metadata) from None
+    if isinstance(named, Workflow):
+        named._log_losses(arguments)  # noqa: SLF001 - no part of the public class
+    return name, arguments
 
 
 def _captured_values(function: Callable[..., object]) -> list[str]:

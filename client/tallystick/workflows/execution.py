@@ -263,7 +263,7 @@ class Execution:
         arguments = await self.store.load(self._stored.arguments)
         await self.suspension.check_not_over()
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
-        function = self._workflow.with_arguments(agent, arguments)
+        function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
         with scope.entered():
             code = self._code.start(function)
         self.cancellation.start(self._last_kept)

@@ -10,17 +10,20 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from typing import Any, Generic, Literal, TypeVar, cast
 
+from tallystick._model.conversion import check_no_masked_secret, sent_json
 from tallystick._model.json import JSON, check_text
 from tallystick._model.question_names import is_hold
+from tallystick._model.shaped import without_shape
 from tallystick._util.must_await import must_await
 from tallystick.errors import Compacted, Conflict, Invalid, Reason, TallystickError
-from tallystick.runs.json_conversion import Types, sent_json
+from tallystick.runs.json_conversion import Types, log_message_loss
 from tallystick.runs.large_results import payload_reference
 from tallystick.runs.pitfalls import warn_once
 from tallystick.runs.retry import mark_final
 from tallystick.runs.run import recorded
 from tallystick.runs.stored_errors import rebuilt_error
 from tallystick.v1 import common_pb2, workflow_pb2
+from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.store import WorkflowStore, milliseconds
 from tallystick.workflows.suspension import Wait
@@ -85,6 +88,10 @@ class RunHandle(Generic[ResultT]):
             TimeoutError: it has not ended in time.
             Conflict: `RUN_CIRCLE`, the calling workflow would wait for itself.
         """
+        value = await self._stored_result(timeout_s)
+        return cast("ResultT", without_shape(value) if self._types is None else self._types.convert("return", value))
+
+    async def _stored_result(self, timeout_s: float | None = None) -> JSON:
         if timeout_s is not None:
             milliseconds("timeout_s", timeout_s)
         execution = current_execution()
@@ -92,10 +99,8 @@ class RunHandle(Generic[ResultT]):
         if execution is not None and execution.store.is_same(self._store):
             own = RunHandle[JSON](execution.store, self._agent, self._id)  # This client may be on another event loop.
             look = functools.partial(own._awaited, execution)
-            value = await execution.waits.recorded("run.result", identity, timeout_s, look)
-        else:
-            value = await recorded("run.result", identity, lambda _: self._waited(timeout_s))
-        return cast("ResultT", value if self._types is None else self._types.convert("return", value))
+            return await execution.waits.recorded("run.result", identity, timeout_s, look)
+        return await recorded("run.result", identity, lambda _: self._waited(timeout_s))
 
     async def status(self) -> RunStatus:
         """Return the status of the run: queued, running, waiting, done, failed or cancelled."""
@@ -110,7 +115,7 @@ class RunHandle(Generic[ResultT]):
         found = await self._store.get(self._agent, self._id)
         run, info = found.run, await self._store.info(found.run, found.now_unix_ms, is_paused=found.is_paused)
         info = replace(info, warnings=await self._store.warnings(run))
-        info = replace(info, arguments=await self._store.load(run.arguments))
+        info = replace(info, arguments=without_details(await self._store.load(run.arguments)))
         if info.status is RunStatus.FAILED:
             error = await self._error(run)
             return replace(info, error=f"{type(error).__name__}: {error}")
@@ -280,7 +285,7 @@ class RunHandle(Generic[ResultT]):
     async def _outcome(self, run: workflow_pb2.RunInfo) -> JSON:
         match STATUSES[run.status]:
             case RunStatus.DONE:
-                return await self._store.load(run.result)
+                return await self._store.load_shaped(run.result)
             case RunStatus.FAILED:
                 raise await self._error(run)
             case RunStatus.CANCELLED:
@@ -302,7 +307,7 @@ class RunHandle(Generic[ResultT]):
         )
 
 
-async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: JSON) -> str:
+async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> str:
     """Store a run and return its id. A run that calls this starts it once, and a workflow becomes its parent."""
     execution, given_id = current_execution(), request.id
     if execution is not None and execution.store.is_same(store):
@@ -315,7 +320,7 @@ async def start(store: WorkflowStore, request: workflow_pb2.StartRunRequest, arg
         request.inherits_cancel = is_before_cancel and request.HasField("parent")
         return (await store.start(request, arguments)).id
 
-    identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments]
+    identity: list[JSON] = [store.namespace, request.agent.agent, request.workflow, given_id, arguments.identity]
     return cast("str", await recorded("agent.start", identity, write, target=None if given_id else identity[:3]))
 
 
@@ -330,6 +335,8 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
         raise Invalid("a message cannot have just the keys $result and names", metadata={"field": "message"})
 
     async def write(key: str) -> None:
+        check_no_masked_secret(message, value)
+        log_message_loss(message, value)
         await store.send(ref, value, store.calls.key(given_key or key))
 
     await recorded(
@@ -338,19 +345,25 @@ async def send(store: WorkflowStore, ref: common_pb2.AgentRef, message: object, 
 
 
 async def schedule(
-    store: WorkflowStore, ref: common_pb2.AgentRef, name: str, workflow: str, arguments: JSON, cron: str, timezone: str
+    store: WorkflowStore,
+    ref: common_pb2.AgentRef,
+    name: str,
+    workflow: str,
+    arguments: Arguments,
+    cron: str,
+    timezone: str,
 ) -> ScheduleInfo:
     """Set a schedule. A run that calls this sets it once, so it doesn't undo later changes."""
 
     async def write(_key: str) -> JSON:
-        text = await store.values.store(arguments, None)
+        text = await store.values.store(arguments.to_store(), None)
         request = workflow_pb2.SetScheduleRequest(
             agent=ref, name=name, workflow=workflow, arguments=text, cron=cron, timezone=timezone, actor=store.actor
         )
         request.key = store.calls.runtime.new_key()
         return (await store.write(lambda stub: stub.SetSchedule, request)).schedule.SerializeToString()
 
-    stored = await recorded("agent.schedule", [ref.agent, name, workflow, arguments, cron, timezone], write)
+    stored = await recorded("agent.schedule", [ref.agent, name, workflow, arguments.identity, cron, timezone], write)
     return schedule_info(workflow_pb2.ScheduleInfo.FromString(cast("bytes", stored)))
 
 

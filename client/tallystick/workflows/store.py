@@ -8,11 +8,12 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
-from tallystick._model.json import JSON, JSONLike, check_text
+from tallystick._model.json import JSON, JSONLike, Key, check_text, key_text
 from tallystick._model.log import Consistency
 from tallystick._model.question_names import is_hold
+from tallystick._model.shaped import without_shape
 from tallystick._rpc.calls import AnswerT, AttemptError, RequestT
 from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.retry import Retry
@@ -25,6 +26,7 @@ from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
 from tallystick.v1 import common_pb2, workflow_pb2
+from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, ScheduleInfo, run_info, schedule_info, steps_name
 
 if TYPE_CHECKING:
@@ -77,6 +79,10 @@ class WorkflowStore:
 
     async def load(self, text: bytes) -> JSON:
         """Return a stored value as the program gets it."""
+        return cast("JSON", without_shape(await self.load_shaped(text)))
+
+    async def load_shaped(self, text: bytes) -> JSON:
+        """Return a stored result for `Types.convert`."""
         return await self.values.restored(await self.values.load(text, None))
 
     async def write(
@@ -125,9 +131,12 @@ class WorkflowStore:
         request = workflow_pb2.RunRequest(agent=self.ref(agent), id=run_id, is_brief=is_brief)
         return await self.read(lambda stub: stub.GetRun, request)
 
-    async def start(self, request: workflow_pb2.StartRunRequest, arguments: JSON) -> workflow_pb2.RunInfo:
+    async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunInfo:
         what = f"the JSON of the arguments of workflow {request.workflow}"
-        request.arguments, request.actor = await self.values.store(arguments, None, what), self.actor
+        stored = arguments.to_store()
+        request.arguments, request.actor = await self.values.store(arguments.identity, None, what), self.actor
+        if arguments.details:
+            request.detailed_arguments = await self.values.store(stored, None, what)
         return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
 
     async def info(self, run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
@@ -199,7 +208,7 @@ class WorkflowStore:
 def start_request(
     ref: common_pb2.AgentRef,
     workflow: str,
-    run_id: str | None,
+    run_id: Key | None,
     at: datetime | Duration | None,
     timeout: Duration | None,
     if_busy: IfBusy,
@@ -207,8 +216,9 @@ def start_request(
     """Check the options of `Agent.start`, and return its request without the arguments."""
     if if_busy not in _IF_BUSY:
         raise Invalid(f"if_busy is 'queue', 'reject' or 'interrupt', not {if_busy!r}", metadata={"field": "if_busy"})
+    run_id = key_text(run_id)
     if run_id == "" or not isinstance(run_id, str | None):
-        raise Invalid("the id of a run is a text that is not empty", metadata={"field": "id"})
+        raise Invalid("the id of a run is a number, a UUID or a text that is not empty", metadata={"field": "id"})
     check_text(workflow=workflow, id=run_id)
     return workflow_pb2.StartRunRequest(
         agent=ref,

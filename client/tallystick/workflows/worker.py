@@ -25,6 +25,7 @@ from tallystick.runs.pause import PauseGrants, PauseLeases
 from tallystick.runs.run import recorded
 from tallystick.runs.scope import outside_runs
 from tallystick.v1 import lease_pb2, workflow_pb2
+from tallystick.workflows.arguments import Arguments
 from tallystick.workflows.decorator import Workflow
 from tallystick.workflows.execution import Blocking, Execution, current_execution
 from tallystick.workflows.handle import RunHandle
@@ -144,7 +145,7 @@ class Worker:
         """Work until one run has ended, and return its result. An interruption doesn't wait for the step."""
         self._last_run = handle.id
         async with self:
-            tasks = [asyncio.create_task(each) for each in (handle.result(), self.wait())]
+            tasks = [asyncio.create_task(each) for each in (handle._stored_result(), self.wait())]  # noqa: SLF001
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             except asyncio.CancelledError:
@@ -358,7 +359,7 @@ async def run_here(
     open_log: Callable[[WorkflowStore, str], AgentLog],
     workflow: Workflow[Any],
     request: workflow_pb2.StartRunRequest,
-    arguments: JSON,
+    arguments: Arguments,
     ttl_s: float,
     blocking: Blocking | None,
 ) -> object:
@@ -387,9 +388,8 @@ async def run_here(
             logger.warning("agent %s first has to end its run %s", agent, started.behind)
         return await worker._result_of(_RunHere(store, open_log(store, agent), started.id))  # noqa: SLF001 - not public
 
-    return workflow.types.convert(
-        "return", await recorded("agent.run", [agent, workflow.name, arguments], run, target=[agent, workflow.name])
-    )
+    identity: list[JSON] = [agent, workflow.name, arguments.identity]
+    return workflow.types.convert("return", await recorded("agent.run", identity, run, target=identity[:2]))
 
 
 def _check(workflows: Sequence[object], concurrency: int, ttl_s: float, grace_s: float, *, is_blocking: bool) -> None:

@@ -71,12 +71,15 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
         if request.timeout_ms and not is_delayed:  # A delayed claim counts the time limit from this command.
             await self._log.confirm_time(calls.timeout_s(context))
         now = await self._known_unix_ms(context) if is_delayed else self._log.unix_ms()
+        if request.detailed_arguments and self._log.version < Since.ARGUMENT_DETAILS:
+            await self._log.catch_up(calls.timeout_s(context))  # A node that is behind doesn't know the version.
+        has_details = request.detailed_arguments and self._log.version >= Since.ARGUMENT_DETAILS
         command = runs.StartRun(
             now,
             target,
             request.id,
             request.workflow,
-            request.arguments,
+            request.detailed_arguments if has_details else request.arguments,
             at_unix_ms=request.at_unix_ms or (request.delay_ms and now + request.delay_ms),
             timeout_ms=request.timeout_ms,
             if_busy=_member(runs.IfBusy, request.if_busy),
@@ -84,6 +87,7 @@ class WorkflowServicer(calls.StoreServicer, workflow_pb2_grpc.WorkflowServiceSer
             continues=request.continues,
             actor=calls.actor(context, request.actor),
             inherits_cancel=request.inherits_cancel,
+            fingerprint=runs.fingerprint_of(request.workflow, request.arguments) if has_details else b"",
         )
         return await self._submit(command, context)
 

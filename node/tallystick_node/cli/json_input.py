@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import IO, Final
 
+import click
 import orjson
 
 from tallystick import JSON
 from tallystick._model.binary import from_stored
 from tallystick._util.printable import size
 from tallystick.errors import Invalid
+from tallystick.workflows.arguments import Input
 from tallystick_node.cli.errors import CliError, ExitCode
 from tallystick_node.config.text_files import decode_text
 from tallystick_node.core.json_values import parse_json
@@ -41,6 +43,12 @@ def read_json(data: bytes, name: str) -> JSON:
     return value
 
 
+def read_argument(text: str) -> Input:
+    """Parse an argument of a workflow. The worker chooses between its value and its text by the annotation."""
+    value, _ = read_value(text)
+    return Input(value, None if isinstance(value, str) else text)
+
+
 def read_value(text: str) -> tuple[JSON, bool]:
     """Parse a value, which is JSON or any other text, and return whether it is JSON.
 
@@ -50,6 +58,9 @@ def read_value(text: str) -> tuple[JSON, bool]:
     try:
         orjson.loads(text)
     except orjson.JSONDecodeError:
+        if text.lstrip().startswith(("{", "[")):
+            advice = "For JSON, put keys and texts in double quotes, and the whole value in single ones."
+            click.echo(f"warning: a value begins like JSON but isn't valid, so it is used as text. {advice}", err=True)
         return text, False
     try:
         return from_stored(parse_json(text.encode(), "VALUE")), True

@@ -157,7 +157,7 @@ COMMANDS: Final[Mapping[type[Unchecked], CommandRow]] = dict(
         ),
         _command(retention.PinCheckpoint, retention.pin_checkpoint),
         _command(schemas.RegisterSchema, schemas.register_schema),
-        _command(runs.StartRun, runs.start, Since.WORKFLOWS),
+        _command(runs.StartRun, runs.start, Since.WORKFLOWS, fingerprint=Since.ARGUMENT_DETAILS),
         _command(runs.ClaimRuns, runs.claim, Since.WORKFLOWS, max_delay_ms=Since.CONFIRMED_TIME),
         _command(runs.SuspendRun, runs.suspend, Since.WORKFLOWS),
         _command(runs.EndRun, runs.end, Since.WORKFLOWS),

@@ -65,8 +65,15 @@ def test_json_comes_back_as_it_went(value: JSON) -> None:
 )
 def test_what_is_not_json_is_refused(value: object) -> None:
     with pytest.raises(Invalid) as caught:
-        ops.set("/a", cast("JSONLike", value))
+        encode(cast("JSONLike", value))
     assert caught.value.reason is Reason.INVALID_JSON
+
+
+@pytest.mark.parametrize("value", [math.nan, 2**64, "\ud800", object()], ids=["nan", "large", "cut", "object"])
+def test_an_operation_names_the_part_that_it_cannot_convert(value: object) -> None:
+    with pytest.raises(Invalid) as caught:
+        ops.set("/a", {"colour": Colour.RED, "bad": [value]})
+    assert (caught.value.reason, caught.value.metadata["path"]) == (Reason.INVALID_JSON, "/bad/0")
 
 
 def test_a_value_that_holds_itself_is_refused() -> None:

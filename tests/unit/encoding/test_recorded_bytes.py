@@ -123,7 +123,7 @@ SAMPLES = [
     CompactLog(7, LOG, 2, HASH, "me", True, True, "archive"),
     PinCheckpoint(7, LOG, "c1", True, "me"),
     RegisterSchema(7, "n", Subject(SubjectKind.STATE, "team/"), 2, b"{}", Compatibility.NONE, "me"),
-    runs.StartRun(7, AGENT, "r", "w", b"[1]", 2, 3, runs.IfBusy.INTERRUPT, 4, True, "me", True),
+    runs.StartRun(7, AGENT, "r", "w", b"[1]", 2, 3, runs.IfBusy.INTERRUPT, 4, True, "me", True, b"f"),
     runs.ClaimRuns(7, "n", ("w", "v"), (2, 3), "team/", "a", "holder", "claim", 1000, 4, "me", True, True, 5),
     runs.SuspendRun(7, AGENT, 2, 3, 4, True, ("q2", "q1"), (6, 5), True, "me"),
     runs.EndRun(7, AGENT, 2, 3, RunStatus.FAILED, b"[1]", 4, ("s2", "s1"), "me"),

@@ -2041,6 +2041,7 @@ class StartRun(_message.Message):
     CONTINUES_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     INHERITS_CANCEL_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     workflow: _builtins.str
     arguments: _builtins.bytes
@@ -2051,6 +2052,7 @@ class StartRun(_message.Message):
     continues: _builtins.bool
     actor: _builtins.str
     inherits_cancel: _builtins.bool
+    fingerprint: _builtins.bytes
     @_builtins.property
     def target(self) -> Global___Target: ...
     def __init__(
@@ -2067,10 +2069,11 @@ class StartRun(_message.Message):
         continues: _builtins.bool = ...,
         actor: _builtins.str = ...,
         inherits_cancel: _builtins.bool = ...,
+        fingerprint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "arguments", b"arguments", "at_unix_ms", b"at_unix_ms", "continues", b"continues", "fingerprint", b"fingerprint", "id", b"id", "if_busy", b"if_busy", "inherits_cancel", b"inherits_cancel", "parent", b"parent", "target", b"target", "timeout_ms", b"timeout_ms", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

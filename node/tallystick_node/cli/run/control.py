@@ -13,9 +13,10 @@ import click
 from tallystick import JSON, Denied, RunInfo, RunStatus, Undecided
 from tallystick._model import json_records
 from tallystick._util.printable import one_line, printable
+from tallystick.workflows.arguments import Input
 from tallystick_node.cli.connection import AGENT, Connection, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
-from tallystick_node.cli.json_input import read_value
+from tallystick_node.cli.json_input import read_argument
 from tallystick_node.cli.output import indented_json, write_json
 from tallystick_node.cli.run.listing import RUN_ID, check_done, describe
 from tallystick_node.cli.units import parse_time, read_duration
@@ -28,8 +29,8 @@ _NOTICE_S: Final = 6.0
 """After this long, a command that waits says why. By then the store knows whether any worker takes the run."""
 
 
-def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[str]) -> dict[str, JSON]:
-    keywords: dict[str, JSON] = {}
+def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[str]) -> dict[str, Input]:
+    keywords: dict[str, Input] = {}
     for text in texts:
         name, equals, value = text.partition("=")
         if not (name and equals):
@@ -38,7 +39,7 @@ def _read_keywords(ctx: click.Context, param: click.Parameter, texts: Sequence[s
             raise click.BadParameter(f"no workflow has a parameter {name!r}: use the command's option", ctx, param)
         if name in keywords:
             raise click.BadParameter(f"{name!r} is given twice", ctx, param)
-        keywords[name] = read_value(value)[0]
+        keywords[name] = read_argument(value)
     return keywords
 
 
@@ -68,7 +69,7 @@ def start(
     name: str,
     workflow: str,
     arguments: Sequence[str],
-    keywords: Mapping[str, JSON],
+    keywords: Mapping[str, Input],
     run_id: str | None,
     at: str | None,
     delay_s: int,
@@ -80,7 +81,8 @@ def start(
     """Start a run of a workflow for an agent, and print its id.
 
     This command only stores the run. A worker executes it, so you also need `tallystick work` or a program with a
-    worker. Each ARGUMENT and VALUE is read as JSON if it is valid JSON, and as text otherwise.
+    worker. Each ARGUMENT and VALUE is read as JSON if it is valid JSON, and as text otherwise. The worker then makes
+    it fit the annotation of its parameter, so that 1.10 stays that text for a `str`.
 
     \b
     Examples:
@@ -95,12 +97,12 @@ def start(
         "timeout": limit_s or None,
         "if_busy": if_busy,
     }
-    values = [read_value(each)[0] for each in arguments]
+    values = [read_argument(each) for each in arguments]
     asyncio.run(_start(connection, name, workflow, values, {**keywords, **options}, wait=wait))
 
 
 async def _start(
-    connection: Connection, name: str, workflow: str, values: Sequence[JSON], options: Mapping[str, Any], *, wait: bool
+    connection: Connection, name: str, workflow: str, values: Sequence[Input], options: Mapping[str, Any], *, wait: bool
 ) -> None:
     async with connection.open() as client:
         try:

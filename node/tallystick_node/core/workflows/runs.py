@@ -68,6 +68,7 @@ class StartRun:
         parent: the number of the run that starts it, or 0.
         continues: return the unended run with these arguments instead, or retry the newest one if it has failed.
         inherits_cancel: the code of the parent has not got a cancel yet, so one that is stored reaches this run too.
+        fingerprint: identifies the run, if `arguments` has further keys that don't.
     """
 
     time_unix_ms: int
@@ -82,6 +83,7 @@ class StartRun:
     continues: bool = False
     actor: str = ""
     inherits_cancel: bool = False
+    fingerprint: bytes = b""
 
     def check(self) -> None:
         check_agent(self.target)
@@ -271,9 +273,14 @@ class RunsResult(NamedTuple):
     has_later_writes: bool = False
 
 
+def fingerprint_of(workflow: str, arguments: bytes) -> bytes:
+    """Return the hash by which a repeated start is recognized."""
+    return hashlib.sha256(b"%b\n%b" % (workflow.encode(), arguments)).digest()[:16]
+
+
 def start(tables: Tables, command: StartRun, *, schedule: str = "") -> Applied:
     rows, target, now = tables.workflows, command.target, command.time_unix_ms
-    fingerprint = hashlib.sha256(b"%b\n%b" % (command.workflow.encode(), command.arguments)).digest()[:16]
+    fingerprint = command.fingerprint or fingerprint_of(command.workflow, command.arguments)
     if (known := rows.run(target, command.id)) is not None:
         if known.fingerprint != fingerprint:
             raise Invalid(

@@ -83,7 +83,7 @@ def test_an_object_in_an_error_has_its_plain_fields_and_refuses_the_rest():
     assert isinstance(rebuilt, ApiError) and str(rebuilt) == str(error)
     assert rebuilt.response and rebuilt.response.status_code is http.HTTPStatus.NOT_FOUND
     assert getattr(rebuilt.response, "status", None) is None
-    for lost in ("json", "stream", "headers"):
+    for lost in ("json", "stream"):
         with pytest.raises(tallystick.Invalid, match=rf"response\.{lost} could not .* inside the step"):
             getattr(rebuilt.response, lost)
     assert b"hunter2" not in encode(stored_error(error))
@@ -153,7 +153,9 @@ def test_what_an_error_has_lost_is_still_refused_after_it_was_stored_again():
     rebuilt = again(again(ApiError(response=Response())))
     assert rebuilt.response and rebuilt.response.status_code is http.HTTPStatus.NOT_FOUND
     with pytest.raises(tallystick.Invalid):
-        getattr(rebuilt.response, "headers", None)
+        getattr(rebuilt.response, "stream", None)
+    with pytest.raises(tallystick.Invalid):
+        rebuilt.response.headers.get("Authorization")
 
 
 def test_an_error_that_is_too_large_as_a_whole_keeps_its_classes_and_small_values(monkeypatch):

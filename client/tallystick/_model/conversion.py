@@ -1,0 +1,223 @@
+"""Convert Python objects to JSON: for arguments, results, messages, answers and writes.
+
+- The JSON of `to_json` identifies calls and runs, so it must stay the same in every version.
+- Equal values give the same JSON in every process: sets are sorted, since their order differs between processes.
+- Pydantic, if it is installed, converts what JSON does not have, such as models and times. Dataclasses, enums,
+  tuples, sets and keys that are not strings do not need it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import inspect
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, TypeAlias, cast
+from zoneinfo import ZoneInfo
+
+import orjson
+
+from tallystick._model.json import JSON, MAX_DEPTH, decode, dumps, encode, with_place
+from tallystick._model.secret import Secret
+from tallystick.errors import Invalid, Reason
+
+_KEPT: Final = frozenset({str, bytes, int, bool, type(None)})
+_MASK: Final = b"**********"
+"""What Pydantic writes for a secret."""
+
+_Dump: TypeAlias = Callable[[Any], object]
+
+
+def to_json(value: object) -> JSON:
+    """Return the JSON value for an argument or a result.
+
+    Raises:
+        Invalid: it cannot be converted; the message names the type.
+    """
+    converted = _convert(value, 0)
+    text = encode(converted)  # raises for NaN, integers above 64 bits and invalid Unicode
+    return decode(text) if b"secret" in text else converted  # That replaces each `Secret` by its reference.
+
+
+def sent_json(value: object) -> JSON:
+    """Do the same as `to_json` for an argument of a workflow or a message, but leave each `Secret` in its place.
+
+    `encode` takes those, and only they may be stored as references.
+    """
+    converted = _convert(value, 0)
+    encode(converted)
+    return converted
+
+
+def argument_json(value: object) -> JSON:
+    """Do the same as `to_json`, but with text for bytes in UTF-8: both name the same call."""
+    return _with_text(to_json(value))
+
+
+def is_argument(value: object, converted: JSON) -> bool:
+    """Return whether `argument_json(value)` equals `converted`. A value that is JSON itself needs no conversion."""
+    with suppress(TypeError):
+        if orjson.dumps(value) == orjson.dumps(converted):
+            return True
+    return argument_json(value) == converted
+
+
+def _with_text(value: JSON) -> JSON:
+    if isinstance(value, dict):
+        return {key: _with_text(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_text(item) for item in value]
+    if isinstance(value, bytes):
+        with suppress(UnicodeDecodeError):
+            return value.decode()
+    return value
+
+
+def encode_object(value: object) -> bytes:
+    """Return the JSON text for a write, which takes the objects that a step takes.
+
+    It is read back as JSON, so the fields of a model that were never set and are None are left out. As nulls, they
+    would delete keys in a merge, and would be sent to a model's provider with each message.
+
+    Raises:
+        Invalid: it cannot be converted, or has a secret that would be stored as asterisks.
+    """
+    try:
+        return encode(cast("JSON", value))
+    except Invalid as error:
+        if error.reason is Reason.TOO_DEEP:
+            raise
+    try:
+        converted = _convert(value, 0, _without_unset_nulls)
+    except Invalid as error:
+        raise with_place(error, value, to_json) from None
+    text = encode(converted)
+    check_no_masked_secret(value, converted)
+    return text
+
+
+def check_no_masked_secret(value: object, converted: JSON) -> None:
+    """Raise `Invalid` if a value has a secret of Pydantic, for which its JSON has only asterisks."""
+    left, seen = [value] if _MASK in dumps(converted) else [], dict[int, object]()
+    while left:
+        if hasattr(each := left.pop(), "get_secret_value"):
+            raise Invalid(
+                f"a value of type {type(each).__name__} would be stored as asterisks. Pass a tallystick.Secret, which "
+                "names the secret, or read the secret in the step that needs it",
+                reason=Reason.INVALID_JSON,
+            )
+        if id(each) not in seen:
+            seen[id(each)] = each
+            left += [*parts_of(each).values(), getattr(each, "model_extra", None)]
+
+
+def is_model(value: object) -> bool:
+    """Return whether a value is a Pydantic model."""
+    return hasattr(type(value), "model_fields_set")
+
+
+def parts_of(value: Any) -> dict[str, object]:
+    """Return the fields of a value by name, or its items by their position in its JSON."""
+    if type(value) in _KEPT:
+        return {}
+    if is_model(value):
+        return {name: vars(value).get(name) for name, field in type(value).model_fields.items() if not field.exclude}
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    elif dataclasses.is_dataclass(value):
+        return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value) if each.init}
+    elif isinstance(value, set | frozenset):
+        with suppress(Invalid):  # Only the serializer of its model can convert it.
+            value = sorted(value, key=lambda item: _sort_key(_convert(item, 0)))
+    return {str(at): item for at, item in enumerate(value)} if isinstance(value, list | tuple | deque) else {}
+
+
+def _dumped(model: Any, **options: bool) -> object:
+    if getattr(model.model_dump, "__module__", "") == "pydantic.main":  # A class's own method may lack this option.
+        options["warnings"] = False  # They would print the parts of a reply that are newer than its SDK.
+    return model.model_dump(by_alias=True, round_trip=True, **options)
+
+
+def _without_unset_nulls(model: Any) -> object:
+    def pruned(whole: object, given: object) -> object:
+        if isinstance(whole, dict) and isinstance(given, dict):
+            return {
+                key: pruned(item, given.get(key)) for key, item in whole.items() if item is not None or key in given
+            }
+        if isinstance(whole, list | tuple) and isinstance(given, list | tuple) and len(whole) == len(given):
+            return list(map(pruned, whole, given))
+        return whole
+
+    return pruned(_dumped(model), _dumped(model, exclude_unset=True))
+
+
+def _convert(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
+    kind = type(value)
+    if kind in _KEPT:
+        return cast("JSON", value)
+    if depth >= MAX_DEPTH:
+        raise Invalid(f"the value is nested deeper than {MAX_DEPTH} levels", reason=Reason.TOO_DEEP)
+    if isinstance(value, Secret):
+        return cast("JSON", value)
+    if isinstance(value, enum.Enum):
+        return _convert(value.value, depth, dump)
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, int | str):  # a subclass
+        return int(value) if isinstance(value, int) else str(value)
+    if isinstance(value, Mapping):
+        return _object(value, depth, dump)
+    if isinstance(value, list | tuple):
+        return [_convert(item, depth + 1, dump) for item in value]
+    if isinstance(value, set | frozenset):
+        return sorted((_convert(item, depth + 1, dump) for item in value), key=_sort_key)
+    return _convert_other(value, depth, dump)
+
+
+def _object(value: Mapping[Any, object], depth: int, dump: _Dump = _dumped) -> dict[str, JSON]:
+    converted = {_key(key): _convert(item, depth + 1, dump) for key, item in value.items()}
+    if len(converted) < len(value):
+        raise _refused(value, "two of its keys have the same text")
+    return converted
+
+
+def _key(key: object) -> str:
+    if type(key) is str:
+        return key
+    converted = _convert(key.to_json() if isinstance(key, Secret) else key, 0)
+    return converted if isinstance(converted, str) else encode(converted).decode()
+
+
+def _sort_key(value: JSON) -> bytes:
+    return dumps(_with_text(value), orjson.OPT_SORT_KEYS)
+
+
+def _convert_other(value: object, depth: int, dump: _Dump = _dumped) -> JSON:
+    """Convert models, dataclasses, and what Pydantic can convert."""
+    if isinstance(value, type):
+        raise _refused(value)
+    if isinstance(value, ZoneInfo) and value.key:
+        return value.key
+    if callable(getattr(value, "model_dump", None)):
+        return _convert(dump(value), depth + 1, dump)
+    if dataclasses.is_dataclass(value):
+        fields = [each.name for each in dataclasses.fields(value) if each.init]
+        return {name: _convert(getattr(value, name), depth + 1, dump) for name in fields}
+    if isinstance(value, Iterator) or callable(value) or inspect.isawaitable(value):
+        raise _refused(value)
+    try:
+        from pydantic_core import PydanticSerializationError, to_jsonable_python
+    except ImportError:
+        raise _refused(value, "Pydantic, which converts more types, is not installed") from None
+    try:
+        return decode(encode(to_jsonable_python(value)))
+    except (PydanticSerializationError, UnicodeDecodeError):
+        raise _refused(value) from None
+
+
+def _refused(value: object, why: str = "") -> Invalid:
+    named = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
+    why = f" ({why})" if why else ""
+    return Invalid(f"a value of type {named} cannot be converted to JSON{why}", reason=Reason.INVALID_JSON)

@@ -1,0 +1,97 @@
+"""The arguments of a workflow's run, as they are stored.
+
+`{"args": [...], "kwargs": {...}}` identifies the run. Two more keys may be stored with it, which workers before 0.4.0
+ignore. Both are objects whose keys are the position of an argument, or `=` and its name:
+
+    shapes   the shapes of the arguments, as JSON text, so that they add no nesting (`runs/shapes.py`)
+    inputs   the arguments that came over HTTP or from the command line, each with its `Input.text`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, cast
+
+import orjson
+
+from tallystick._model.conversion import check_no_masked_secret, sent_json
+from tallystick._model.json import JSON
+from tallystick._model.shaped import Shaped
+from tallystick.runs.json_conversion import Types
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """An argument from a caller that doesn't know the workflow's annotations. The worker makes it fit.
+
+    Attributes:
+        text: what was typed on the command line, if `value` is the result of reading that as JSON.
+    """
+
+    value: JSON
+    text: str | None = None
+
+
+class Arguments(NamedTuple):
+    """The arguments of a run that is about to be stored.
+
+    Attributes:
+        identity: the JSON that identifies the run. It is the same in every version.
+        details: the further keys to store.
+    """
+
+    identity: dict[str, JSON]
+    details: dict[str, JSON]
+    args: Sequence[object]
+    kwargs: Mapping[str, object]
+
+    @classmethod
+    def of(cls, args: Sequence[object], kwargs: Mapping[str, object], types: Types) -> Arguments:
+        """Convert the arguments of a call. Raises `Invalid` if one cannot be converted to JSON."""
+        plain = {"args": [*map(_plain, args)], "kwargs": {name: _plain(kwargs[name]) for name in sorted(kwargs)}}
+        identity, given = cast("dict[str, JSON]", sent_json(plain)), _by_place(args, kwargs)
+        inputs: JSON = {at: each.text for at, each in given.items() if isinstance(each, Input)}
+        shapes: JSON = {
+            at: orjson.dumps(shape).decode() for at, each in given.items() if (shape := types.shapes.shape_of(each))
+        }
+        details = {key: each for key, each in {"shapes": shapes, "inputs": inputs}.items() if each}
+        return cls(identity, cast("dict[str, JSON]", details), args, kwargs)
+
+    def to_store(self) -> JSON:
+        """Return the JSON to store. A replay doesn't call this, so it isn't refused what an earlier version allowed.
+
+        Raises:
+            Invalid: an argument has a secret that would arrive as asterisks.
+        """
+        check_no_masked_secret([self.args, self.kwargs], self.identity)
+        return self.identity | self.details
+
+
+def read_arguments(stored: Any) -> tuple[list[Any], dict[str, Any]]:
+    """Return the stored positional and keyword arguments. Each is JSON, `Shaped` or an `Input`."""
+    args, kwargs = stored.get("args", ()), stored.get("kwargs", {})
+    inputs, shapes = stored.get("inputs", {}), stored.get("shapes", {})
+
+    def read(at: str, value: JSON) -> object:
+        if at in inputs:
+            return Input(value, inputs[at])
+        return Shaped(value, orjson.loads(shapes[at])) if at in shapes else value
+
+    values = [read(at, value) for at, value in _by_place(args, kwargs).items()]
+    return values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True))
+
+
+def without_details(stored: JSON) -> JSON:
+    """Return stored arguments as people and programs are shown them."""
+    if not isinstance(stored, dict):
+        return stored
+    return {key: each for key, each in stored.items() if key not in ("shapes", "inputs")}
+
+
+def _by_place(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    return {str(at): each for at, each in enumerate(args)} | {f"={name}": each for name, each in kwargs.items()}
+
+
+def _plain(argument: object) -> object:
+    return argument.value if isinstance(argument, Input) else argument

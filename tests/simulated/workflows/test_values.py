@@ -1,0 +1,198 @@
+"""Objects pass through the store unchanged, and arguments from outside are made to fit their annotations."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from decimal import Decimal
+from typing import Any, Literal
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, PositiveInt, SecretStr
+
+import tallystick
+from tallystick import Invalid, ops
+from tallystick.workflows.arguments import Input
+from tallystick_node.cli.json_input import read_argument
+from tallystick_node.consensus.replica import Replica
+from tallystick_node.versions import Since
+from tests.simulated.workflows.harness import happened, has_status, simulated
+from tests.support.typed_values import BERLIN, NEWER, NOON, Change, Choice, Order, Price, types_of
+
+Things = tuple[Change, Price, Order, Choice, datetime, str]
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+def check(things):
+    change, price, order, choice, at, _ = things
+    assert (change.model_fields_set, price.value, order.count) == ({"name"}, 500, 5)
+    assert (choice.reason, at.tzinfo) == ("eos", BERLIN)
+    return things
+
+
+def things_with(text):
+    return Change(name="Ann"), Price(value=5), Order(count=5), NEWER, NOON, text
+
+
+@tallystick.step
+async def hand_things_on(things) -> Things:
+    happened.append("step")
+    return things
+
+
+@tallystick.step
+async def count_things(things, state) -> Things:
+    state["count"] = len(things)
+    return things
+
+
+async def return_things(agent, things) -> Things:
+    return things
+
+
+@tallystick.workflow
+async def keep_things(agent, things: Things) -> Things:
+    return check(things)
+
+
+@tallystick.workflow
+async def carry_things(agent, things: Things) -> Things:
+    things = check(await count_things(check(await hand_things_on(check(things)))))
+    things = check(await agent.client.agent("plain").run(return_things, things))
+    things = check(await (await agent.client.agent("child").start(keep_things, things=things)).result())
+    await agent.receive()
+    return things
+
+
+@tallystick.workflow
+async def count_copies(agent, copies: int):
+    return copies
+
+
+@tallystick.workflow(strict=True)
+async def count_volumes(agent, volumes: int):
+    happened.append(volumes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 300_000])
+@simulated()
+async def test_objects_come_back_in_every_execution(cluster, client, size):
+    agent = client.agent("a")
+    async with client.worker(carry_things, keep_things):
+        run = await agent.start(carry_things, things_with("x" * size))
+        await has_status(run, "waiting")
+        await agent.send("go")
+        check(await run.result())
+        check(await agent.run(keep_things, things_with("")))
+    info = await run.info()
+    assert info.arguments.keys() == {"args", "kwargs"}
+    assert info.result == await agent.get_run(run.id).result()
+    assert (info.result[1], happened) == ({"value": 500}, ["step"])
+
+
+@simulated()
+async def test_only_marked_runs_are_converted_and_the_mark_identifies_nothing(cluster, client, monkeypatch):
+    async def result(run_id, copies):
+        return await (await client.agent("a").start("count_copies", copies, id=run_id)).result()
+
+    async with client.worker(count_copies):
+        assert [await result("plain", "20"), await result("plain", Input("20"))] == ["20", "20"]
+        assert [await result("marked", Input("20")), await result("marked", "20")] == [20, 20]
+        with pytest.warns(RuntimeWarning, match="'copies' does not fit"):
+            assert await result("unfit", Input("five")) == "five"
+        monkeypatch.setattr(Replica, "version", Since.WORKFLOWS)
+        assert await result("with an older node", Input("20")) == "20"
+
+
+@simulated()
+async def test_a_strict_run_fails_before_its_code_begins(cluster, client):
+    async with client.worker(count_volumes):
+        for volumes in (Input("five"), "5"):
+            with pytest.raises(Invalid, match="'volumes' does not fit"):
+                await (await client.agent("a").start("count_volumes", volumes)).result()
+    assert not happened
+
+
+@pytest.mark.parametrize(
+    ("wanted", "text", "expected"),
+    [
+        (str, "1.10", "1.10"),
+        (str, "null", "null"),
+        (str, '{"a": 1}', '{"a": 1}'),
+        (str | None, "null", None),
+        (str | int, "20", 20),
+        (Any, "1.10", 1.1),
+        (int, '"20"', 20),
+        (int, "2.0", 2),
+        (float, '"2"', 2.0),
+        (bool, '"false"', False),
+        (Decimal, "1.10", Decimal("1.10")),
+        (dict[str, list[int]], '{"a": ["1"]}', {"a": [1]}),
+        (list[str], "[1]", ["1"]),
+        (Literal[1, 2], '"2"', 2),
+        (Literal["1.10"], "1.10", "1.10"),
+        (Price, '{"value": "5"}', Price(value=5)),
+    ],
+)
+def test_an_input_fits_its_annotation(wanted, text, expected):
+    given = read_argument(text)
+    assert repr(types_of(wanted).fit("value", given.value, given.text)) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "value"), [(int, 1.5), (int, "true"), (int, None), (str, 1.1), (bool, "no"), (PositiveInt, -50)]
+)
+def test_an_input_is_never_rounded_or_guessed(wanted, value):
+    with pytest.raises(ValueError, match=r"expected|greater than 0"):
+        types_of(wanted).fit("value", value, None)
+
+
+def test_broken_json_stays_text_with_a_warning(capsys):
+    assert read_argument("{a: 1}") == Input("{a: 1}")
+    assert "begins like JSON" in capsys.readouterr().err
+
+
+@simulated()
+async def test_a_secret_that_would_arrive_as_asterisks_is_refused(cluster, client):
+    agent, logins = client.agent("a"), [Login(password="open")]
+    for call in (
+        lambda: agent.start("w", logins),
+        lambda: agent.schedule("s", "w", logins=logins, cron="0 7 * * *"),
+        lambda: agent.send(logins),
+        lambda: agent.update({"logins": logins}),
+    ):
+        with pytest.raises(Invalid, match="SecretStr would be stored as asterisks"):
+            await call()
+    await agent.send("**********")
+
+
+@simulated()
+async def test_what_will_arrive_changed_is_logged(cluster, client, caplog):
+    await client.agent("a").start(count_copies, Order())
+    await client.agent("a").send(Order())
+    assert "its argument 'copies' has a value of type Order, which a run gets as dict" in caplog.text
+    assert "a message has a value of type Order" in caplog.text
+
+
+@simulated()
+async def test_writes_take_objects_and_keys_may_be_numbers(cluster, client):
+    agent = client.agent("a")
+    await agent.save({"customer": Change(name="Ann"), "at": NOON}, idempotency_key=UUID(int=1))
+    for key in (0, "0"):
+        await agent.append(
+            ops.merge("/customer", Change(eMail="a@shop.test")), ops.append("/said", NEWER), idempotency_key=key
+        )
+    assert await agent.get_state() == {
+        "at": "2026-03-28T12:00:00+01:00",
+        "customer": {"name": "Ann", "eMail": "a@shop.test", "share": 0},
+        "said": [{"reason": "eos"}],
+    }
+    await agent.send("paid", key=812)
+    with pytest.raises(Invalid, match="another message"):
+        await agent.send("other", key="812")
+    assert (await agent.start("w", id=7)).id == agent.get_run(7).id == "7"
+    assert (await agent.schedule("s", "w", cron="0 7 * * *", timezone=BERLIN)).timezone == "Europe/Berlin"

@@ -1,0 +1,59 @@
+"""What is stored beside results and errors is enough to restore them, and has no secret."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType, SimpleNamespace
+
+import pytest
+
+from tallystick import Invalid
+from tallystick._model.json import encode
+from tallystick._model.shaped import Shaped, text_with_shape, with_stored_shape
+from tallystick.runs.stored_errors import rebuilt_error, stored_error
+from tests.support.typed_values import Choice, Price, Ticket, types_of
+
+
+def test_a_shape_has_no_value_or_key_that_redaction_would_miss():
+    value = {"hush": (Ticket(hush="hush"), Choice.model_construct(reason="hush"))}
+    assert "hush" not in repr(types_of(dict[str, tuple[Ticket, Choice]]).result_json(value).shape)
+
+
+@pytest.mark.parametrize(
+    "space", [b" ", b"\t", b" \t" * 40, text_with_shape(b"1", {"unset": ["name"]})[1:-80]], ids=len
+)
+def test_other_white_space_is_no_shape(space):
+    assert with_stored_shape(1, b"1" + space) == 1
+
+
+def test_a_model_that_has_gained_a_required_field_does_not_fit():
+    with pytest.raises(ValueError, match="lacks the field 'value'"):
+        types_of(Price).validate("return", Shaped({}, {"model": "Price", "as_is": True}))
+
+
+def test_an_error_keeps_only_harmless_headers():
+    error = RuntimeError("slow down")
+    error.response = SimpleNamespace(headers={"Retry-After": "3", "Set-Cookie": "hush", "X-Other": "hush"})
+    assert b"hush" not in encode(stored_error(error))
+    headers = rebuilt_error(stored_error(rebuilt_error(stored_error(error)))).response.headers
+    assert (headers["Retry-After"], headers.get("retry-after"), headers.get("retry-after-ms")) == ("3", "3", None)
+    with pytest.raises(Invalid, match="the header X-Other"):
+        headers.get("X-Other")
+
+
+@pytest.mark.parametrize(
+    ("name", "raised_in", "caught_in", "is_same"),
+    [
+        ("ScriptError", "__main__", "app.shop", True),
+        ("ModuleError", "app.shop", "__main__", True),
+        ("OtherFilesError", "__main__", "app.bank", False),
+    ],
+)
+def test_a_class_is_found_whether_its_file_is_a_script_or_a_module(monkeypatch, name, raised_in, caught_in, is_same):
+    script = ModuleType("__main__")
+    script.__file__ = "app/shop.py"
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    kind = type(name, (Exception,), {"__module__": raised_in})
+    stored = stored_error(kind("none left"))
+    kind.__module__ = caught_in
+    assert isinstance(rebuilt_error(stored), kind) is is_same
