@@ -86,8 +86,8 @@ def tools(saver, function, state=MessagesState):
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "async"])
-@pytest.mark.parametrize("invoices", [(7, 8, 9), (7, 7)], ids=["different", "equal"])
-def test_each_tool_call_has_its_own_effect_or_is_refused(saver, bank, is_async, invoices):
+@pytest.mark.parametrize("invoices", [(7, 8, 9), (7, 7, 8, 8)], ids=["different", "equal"])
+def test_each_different_tool_call_has_its_own_effect_or_is_refused(saver, bank, caplog, is_async, invoices):
     def pay(invoice: int):
         return once("charge", bank.charge, invoice)
 
@@ -99,7 +99,8 @@ def test_each_tool_call_has_its_own_effect_or_is_refused(saver, bank, is_async, 
         return asyncio.run(graph.ainvoke(given, thread())) if is_async else graph.invoke(given, thread())
 
     if HAS_IDS:
-        assert (answers(run()), sorted(bank)) == ([f"paid {each}" for each in invoices], [*invoices])
+        assert (answers(run()), sorted(bank)) == ([f"paid {each}" for each in invoices], sorted({*invoices}))
+        assert caplog.text.count("`once` takes this call") == len(invoices) - len(bank)
     else:
         with pytest.raises(Invalid, match=IN_USE):
             run()
@@ -111,6 +112,33 @@ def test_a_name_with_the_id_of_the_tool_call_works_in_every_version(saver, bank)
         return once(f"charge-{runtime.tool_call_id}", bank.charge, invoice)
 
     assert (answers(tools(saver, pay).invoke(asking(7, 7), thread())), bank) == (["paid 7"] * 2, [7, 7])
+
+
+@needs_ids
+def test_equal_tool_calls_share_their_effect_in_either_order(new_saver, bank):
+    order = Order("call-0")
+
+    def pay(invoice: int, runtime: ToolRuntime):
+        return order.run(runtime.tool_call_id, lambda: once(f"charge-{invoice}", lambda: bank.charge(invoice)))
+
+    with pytest.raises(ConnectionError):
+        tools(new_saver(), pay).invoke(asking(7, 7), thread())
+    order.set("call-1", "call-0")
+    assert (answers(tools(new_saver(), pay).invoke(None, thread())), bank) == (["paid 7"] * 2, [7])
+
+
+@needs_ids
+def test_equal_tool_calls_with_different_effects_are_refused(saver, bank):
+    unpaid = [7, 8]
+    with pytest.raises(Invalid, match=IN_USE):
+        tools(saver, lambda invoice: once("charge", bank.charge, unpaid.pop())).invoke(asking(0, 0), thread())
+    assert len(bank) == 1
+
+
+@needs_ids
+def test_different_tool_calls_make_equal_effects_with_a_warning(saver, bank, caplog):
+    tools(saver, lambda invoice: once("charge", bank.charge, 30)).invoke(asking(7, 8), thread())
+    assert (bank, caplog.text.count("for a further effect")) == ([30, 30], 1)
 
 
 def add_all(messages, writes):
@@ -310,16 +338,18 @@ def test_changed_arguments_get_the_recorded_result_after_a_retry_and_an_interrup
 def test_a_node_may_retry_its_effect_and_repeat_the_call(saver, bank):
     connection, keys = object(), []
 
-    def charge(attempt, _connection, effect_key):
+    def charge(invoice, _connection, effect_key):
         keys.append(effect_key)
-        if attempt == 0:
+        if len(keys) == 1:
             raise ConnectionError
-        return bank.charge(7)
+        return bank.charge(invoice)
 
     def node(_state):
         with suppress(ConnectionError):
-            once("charge", charge, 0, connection)
-        return {"log": [once("charge", charge, 1, connection, on_failed="retry") for _ in range(2)]}
+            once("charge", charge, 7, object())
+        with pytest.raises(Invalid, match=IN_USE):  # It would get the key of invoice 7.
+            once("charge", charge, 8, connection, on_failed="retry")
+        return {"log": [once("charge", charge, 7, connection, on_failed="retry") for _ in range(2)]}
 
     assert chain(saver, node=node).invoke({"log": []}, thread()) == {"log": ["paid 7"] * 2}
     assert (bank, keys) == ([7], keys[:1] * 2)

@@ -8,6 +8,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from decimal import Decimal
+from functools import partial
 
 import pytest
 from langchain_core.messages import AIMessage
@@ -201,3 +203,38 @@ def test_a_call_may_follow_one_that_was_cancelled(saver, bank, caplog):
 
     found = asyncio.run(chain(saver, node=node).ainvoke({"log": []}, thread()))
     assert (found, bank, SAME in caplog.text) == ({"log": ["paid 7"]}, [7], False)
+
+
+class Invoice:
+    def __init__(self, number):
+        self._number, self.lock, self.itself = Decimal(number), threading.Lock(), self
+
+    def pay(self):
+        return str(self._number)
+
+
+HIDDEN = {
+    "closure": lambda n: [lambda: str(n)],
+    "default": lambda n: [lambda n=n: str(n)],
+    "partial": lambda n: [partial(str, n)],
+    "method": lambda n: [Invoice(n).pay],
+    "object": lambda n: [Invoice.pay, Invoice(n)],
+}
+
+
+@pytest.mark.parametrize("shape", HIDDEN)
+def test_a_value_that_is_no_json_argument_warns_only_if_it_has_changed(saver, caplog, shape):
+    invoices, seen = [7, 7, 8], []
+
+    def node(_state):
+        seen.append((once("charge", *HIDDEN[shape](invoices.pop(0))), "first called with" in caplog.text))
+        interrupt("?")
+
+    for given in ({"log": []}, None, None):
+        chain(saver, node=node).invoke(given, thread())
+    assert seen == [("7", False), ("7", False), ("7", True)]
+
+
+def test_aonce_without_await_is_no_condition(bank):
+    with pytest.raises(TypeError, match="must be awaited"):
+        bool(aonce("charge", bank.charge, 7))

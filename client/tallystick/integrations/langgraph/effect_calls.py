@@ -1,7 +1,8 @@
 """Decide which step a call of `once` belongs to, so that one name never silently stands for two effects.
 
 A name has a slot for each tool call that uses it, and one for calls outside of tools. Each slot is a step. The first
-slot has the step that 0.2.0 and 0.3.0 used for the name, so all versions find its result and its `effect_key`.
+slot has the step that 0.2.0 and 0.3.0 used for the name, so all versions find its result and its `effect_key`. Tool
+calls that the checkpoint shows to be equal share a slot, as they did in those releases.
 
 Arguments never choose a new slot, because they may differ when the node runs again. They only reveal that two calls in
 one execution of a node are different, and the second is then refused, as it is if the two overlap. A later call that
@@ -9,8 +10,8 @@ looks equal may still be another effect, so it gets the recorded result with a w
 
 The state of the effects' agent has a list for each name, to which entries are only appended:
 
-    {"slot": 0, "tool_call": DIGEST, "arguments": DIGEST}    claims a slot; the first claim counts
-    {"slot": 0, "refused": DIGEST}                           a call with these arguments is another effect
+    {"slot": 0, "tool_call": DIGEST, "arguments": DIGEST, "captured": DIGEST}    claims a slot; the first claim counts
+    {"slot": 0, "refused": DIGEST}                                               these arguments are another effect's
 
 `tool_call` is "" outside of a tool call, and null if an earlier release began the step for an unknown call.
 """
@@ -22,24 +23,19 @@ import logging
 import math
 import threading
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Self, TypeAlias, cast
 
 from tallystick import ops
-from tallystick._model.digests import digest_of
-from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid, NotFound, Reason
+from tallystick.integrations.langgraph.effect_inputs import arguments_digest, captured_digest
 from tallystick.integrations.langgraph.names import digest
-from tallystick.runs.json_conversion import argument_json
 
 RUNNING_TASKS: Final = 10_000
 """The number of running tasks whose calls a saver remembers."""
-
-_DEPTH: Final = 8
-"""How deep an argument that is not JSON is searched for parts that are."""
 
 _Entry: TypeAlias = dict[str, Any]
 
@@ -57,6 +53,7 @@ class EffectCall:
         tool_call: the id of the tool call in which it is made, or "".
         caller: the same, or without one the id of the run of the innermost tool, runnable or node.
         arguments: the digest of the arguments at the time of the call.
+        captured: that of the values in its closures and objects.
     """
 
     name: str
@@ -65,12 +62,14 @@ class EffectCall:
     tool_call: str
     caller: object
     arguments: str = field(init=False)
+    captured: str = field(init=False)
     began: int = field(default_factory=lambda: next(_clock))
     ended: float = math.inf
     has_raised: bool = False
 
     def __post_init__(self) -> None:
-        self.arguments = digest_of([_comparable(each, _DEPTH) for each in self.args])
+        self.arguments = arguments_digest(self.effect, self.args)
+        self.captured = captured_digest(self.effect, self.args)
 
     def __enter__(self) -> None:
         pass
@@ -82,13 +81,16 @@ class EffectCall:
         """Return whether this is the same effect as an earlier call with its name, in one execution of the node."""
         if self.began < earlier.ended:  # A retry begins only after the call that it repeats.
             return False
+        if self.arguments != earlier.arguments:  # Even after an error, it would get the other's `effect_key`.
+            return False
         is_same_caller = self.caller == earlier.caller
-        is_equal = self.arguments == earlier.arguments and _equal(
-            (self.effect, self.args), (earlier.effect, earlier.args)
-        )
-        # After an error there is no result to hand to the wrong call, and `on_failed` decides about another attempt.
+        is_equal = _equal((self.effect, self.args), (earlier.effect, earlier.args))
+        # A loop that retries after an error may make a new `lambda` or connection for each attempt.
         return (is_same_caller or is_equal) if earlier.has_raised else (is_same_caller and is_equal)
 
+
+ToolCalls: TypeAlias = dict[str, list[object]]
+"""The tool and arguments for each id of a tool call. Some models use an id again in later messages."""
 
 Taken: TypeAlias = dict[int, EffectCall]
 """The calls that have the slots of a name in one execution of a node."""
@@ -136,13 +138,13 @@ class Slots:
 
     Attributes:
         step: the name of the first slot's step.
-        is_stored: returns whether the task's checkpoint has a tool call, whose id is then the same in each execution.
+        stored_calls: returns the tool calls in the task's checkpoint, whose ids are the same in each execution.
     """
 
     agent: Agent
     step: str
     taken: Taken
-    is_stored: Callable[[str], Awaitable[bool]]
+    stored_calls: Callable[[], Awaitable[ToolCalls]]
 
     async def step_of(self, call: EffectCall) -> str:
         """Return the name of a call's step.
@@ -151,25 +153,50 @@ class Slots:
             Invalid: the name belongs to another call.
         """
         slot, entries = await self._find(call)
-        arguments = _owners(entries)[slot]["arguments"]
+        owners = _owners(entries)
+        arguments = owners[slot]["arguments"]
         is_changed = call.arguments != arguments
         if {"slot": slot, "refused": call.arguments} in entries:  # It stays refused, even if it comes first now.
             raise _refused(call)
         earlier = self.taken.setdefault(slot, call)
-        if earlier is not call and not call.repeats(earlier):
+        is_shared = (
+            call.tool_call != earlier.tool_call
+            and call.arguments == earlier.arguments
+            and _short(earlier.tool_call) in await self._equal_tool_calls(call)
+        )
+        if earlier is not call and not is_shared and not call.repeats(earlier):
             if (other := call if is_changed else earlier).arguments != arguments:
                 await self.agent.append(ops.append(self._path, {"slot": slot, "refused": other.arguments}))
             raise _refused(call, is_in_doubt=earlier.arguments != arguments or entries[0]["tool_call"] is None)
         self.taken[slot] = call
-        if is_changed or (earlier is not call and not earlier.has_raised):
+        if is_changed:
+            self._warn("first called with other arguments")
+        elif earlier is not call and (is_shared or not earlier.has_raised):
+            self._warn("already called in this execution of its node")
+        elif call.captured != owners[slot].get("captured"):
+            self._warn("first called with another function, or with other values in a closure or an object")
+        if any(each["arguments"] == arguments for each in owners[:slot]):
             logger.warning(
-                "step %r of agent %s was %s, and `once` takes this call for the same effect. If it is another effect, "
-                "give it a name of its own",
+                "step %r of agent %s was called with equal arguments in another tool call, and `once` takes this call "
+                "for a further effect. Check that both are wanted, and if so give each a name of its own",
                 self.step,
                 self.agent.name,
-                "first called with other arguments" if is_changed else "already called in this execution of its node",
             )
         return f"{self.step}/{slot + 1}" if slot else self.step
+
+    def _warn(self, what: str) -> None:
+        logger.warning(
+            "step %r of agent %s was %s, and `once` takes this call for the same effect. If it is another effect, "
+            "give it a name of its own",
+            self.step,
+            self.agent.name,
+            what,
+        )
+
+    async def _equal_tool_calls(self, call: EffectCall) -> set[str]:
+        """Return the digests of the ids of the stored tool calls that equal a call's own, which is among them."""
+        stored = await self.stored_calls() if call.tool_call else {}
+        return {_short(id_) for id_, asked in stored.items() if _equal(asked, stored.get(call.tool_call))}
 
     @property
     def _path(self) -> str:
@@ -182,7 +209,12 @@ class Slots:
         while (slot := await self._existing(call, owners := _owners(entries or []))) is None:
             is_old = entries == [] and await self._has_step()
             tool_call = None if is_old else _short(call.tool_call)
-            claim: _Entry = {"slot": len(owners), "tool_call": tool_call, "arguments": call.arguments}
+            claim: _Entry = {
+                "slot": len(owners),
+                "tool_call": tool_call,
+                "arguments": call.arguments,
+                "captured": call.captured,
+            }
             appended = await self.agent.append(ops.append(self._path, claim))
             entries = [claim] if appended.seq == 1 else await self._read()
         return slot, entries or []
@@ -192,9 +224,12 @@ class Slots:
         ids = [each["tool_call"] for each in owners]
         if _short(call.tool_call) in ids:
             return ids.index(_short(call.tool_call))
+        stored = await self._equal_tool_calls(call) if ids else set()
+        if shared := [slot for slot, each in enumerate(ids) if each in stored]:
+            return shared[0]
         present = {_short(each.tool_call) for each in [*self.taken.values()]}
         missing = [slot for slot, each in enumerate(ids) if each not in present]
-        if not missing or (all(ids) and call.tool_call and await self.is_stored(call.tool_call)):
+        if not missing or (all(ids) and stored):
             return None
         # This may be a missing call under another id, as when the node has asked its model again.
         equal = [slot for slot in missing if owners[slot]["arguments"] == call.arguments]
@@ -244,15 +279,6 @@ def _refused(call: EffectCall, *, is_in_doubt: bool = False) -> Invalid:
 
 def _short(text: str) -> str:
     return text and digest(text)[:32]
-
-
-def _comparable(value: object, depth: int) -> JSON:
-    """Return an argument as JSON, with null for the parts that cannot be converted."""
-    try:
-        return argument_json(value)
-    except Exception:  # noqa: BLE001 - `once` takes any object, and its own serializer may raise anything
-        parts = [*value.values()] if isinstance(value, Mapping) else value
-        return [_comparable(each, depth - 1) for each in parts] if depth and isinstance(parts, list | tuple) else None
 
 
 def _equal(one: object, other: object) -> bool:

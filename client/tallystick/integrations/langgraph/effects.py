@@ -24,9 +24,10 @@ from tallystick._model.json import JSON
 from tallystick._model.log import Consistency
 from tallystick._model.names import quote
 from tallystick._util.caller_thread import run_with_callbacks
+from tallystick._util.must_await import must_await
 from tallystick.errors import Conflict, Invalid, NotFound, TallystickError, Unavailable
 from tallystick.integrations.langgraph import reading, runs
-from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken
+from tallystick.integrations.langgraph.effect_calls import EffectCall, Slots, Taken, ToolCalls
 from tallystick.integrations.langgraph.history import History
 from tallystick.integrations.langgraph.names import Place, effects_agent
 from tallystick.integrations.langgraph.nested_effects import locked, warn_if_repeated
@@ -49,7 +50,7 @@ def once(
 
     A name stands for one effect in each node, or in each tool call of a `ToolNode`. A second call with it raises
     `Invalid`, unless it repeats a call that has ended: it then gets that call's result, with a warning. The arguments
-    may differ when the node runs again.
+    may differ when the node runs again. Equal tool calls in one `ToolNode` share their effect, with a warning.
 
     The node's next turn, and a fork of the thread, run the effect again. So does a retry of a node or tool around the
     effect's subgraph or `@task`, with a warning, because LangGraph starts them again.
@@ -83,6 +84,7 @@ def once(
         )
 
 
+@must_await
 async def aonce(
     name: str, effect: Effect, *args: object, on_ambiguous: OnAmbiguous = "raise", on_failed: OnFailed = "raise"
 ) -> JSON:
@@ -120,9 +122,9 @@ class _Task:
             await self._wait(client, place, checkpoint_id)
         agent = client.agent(effects_agent(place.agent, checkpoint_id))
         first = f"{quote(self.id, max_chars=50)}/{quote(self.call.name, max_chars=140)}"
-        is_stored = functools.partial(_has_tool_call, client, self.saver, place, checkpoint_id)
+        stored_calls = functools.partial(_tool_calls, client, self.saver, place, checkpoint_id)
         async with locked(client, agent.name, first):
-            step = await Slots(agent, first, self.taken, is_stored).step_of(self.call)
+            step = await Slots(agent, first, self.taken, stored_calls).step_of(self.call)
         await warn_if_repeated(client, self.checkpoints, self.ns, self.call.name)
         return await agent.step(step, effect, *self.call.args, on_ambiguous=on_ambiguous, on_failed=on_failed)
 
@@ -182,15 +184,16 @@ def _call(name: str, effect: Effect, args: tuple[object, ...]) -> EffectCall:
     return EffectCall(name, effect, args, tool_call, caller)
 
 
-async def _has_tool_call(client: Client, saver: SaverParts, place: Place, checkpoint_id: str, id_: str) -> bool:
-    """Return whether a tool call is in the values of a checkpoint, or in the results of its tasks."""
+async def _tool_calls(client: Client, saver: SaverParts, place: Place, checkpoint_id: str) -> ToolCalls:
+    """Return the tool calls in the values of a checkpoint, and in the results of its tasks."""
+    found: ToolCalls = {}
     values = [*await saver.stored_values(client, place, checkpoint_id)]
     while values:  # What was loaded has no cycles.
         value = values.pop()
-        if isinstance(value, Mapping) and value.get("id") == id_ and ("args" in value or "function" in value):
-            return True
+        if isinstance(value, Mapping) and isinstance(value.get("id"), str) and ("args" in value or "function" in value):
+            found.setdefault(value["id"], []).append([value.get(key) for key in ("name", "args", "function")])
         values += _parts(value)
-    return False
+    return found
 
 
 def _parts(value: object) -> list[object]:
