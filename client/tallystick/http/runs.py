@@ -32,6 +32,7 @@ from tallystick.http.requests import (
 )
 from tallystick.http.time_slices import TimeSlicer
 from tallystick.runs.questions import Question
+from tallystick.workflows.arguments import Input
 from tallystick.workflows.handle import RunHandle
 from tallystick.workflows.store import IfBusy
 from tallystick.workflows.values import RunStatus
@@ -53,10 +54,11 @@ async def start_run(
     if body.at is not None and body.delay_s is not None:
         raise Invalid("give either at or delay_s", metadata={"field": "at"})
     run_id, at = idempotency_key if body.id is None else body.id, time_in("at", body.at) or body.delay_s
+    kwargs = {name: Input(value) for name, value in body.kwargs.items()}
 
     async def start(if_busy: IfBusy) -> RunHandle[Any]:
         return await client.agent(agent).start(
-            body.workflow, *body.args, id=run_id, at=at, timeout=body.timeout_s, if_busy=if_busy, **body.kwargs
+            body.workflow, *map(Input, body.args), id=run_id, at=at, timeout=body.timeout_s, if_busy=if_busy, **kwargs
         )
 
     started = await auth_of(request).start(request, agent, run_id, body.if_busy, start)

@@ -125,3 +125,16 @@ async def test_a_host_with_secrets_gives_its_callers_only_the_references(folder,
             output, run = await http.get("agents/a/runs/r/output"), await http.get("agents/a/runs/r")
     assert "using {{secret:env:CRM_KEY}}" in output.text
     assert run.json()["error"] == "ValueError: wrong key {{secret:env:CRM_KEY}}"
+
+
+@tallystick.workflow
+async def total_of_form(agent, count: int, price: int):
+    return count * price
+
+
+async def test_the_fields_of_a_form_get_the_types_of_their_parameters(http, client):
+    arguments = {"args": ["20"], "kwargs": {"price": "3"}}
+    async with client.worker(total_of_form):
+        await http.post("agents/a/runs", json={"workflow": "total_of_form", "id": "r", **arguments})
+        run = (await http.get("agents/a/runs/r?wait_s=60")).json()
+    assert (run["result"], run["arguments"]) == (60, arguments)
