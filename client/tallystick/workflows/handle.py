@@ -102,6 +102,7 @@ class RunHandle(Generic[ResultT]):
             return await execution.waits.recorded("run.result", identity, timeout_s, look)
         return await recorded("run.result", identity, lambda _: self._waited(timeout_s))
 
+    @must_await
     async def status(self) -> RunStatus:
         """Return the status of the run: queued, running, waiting, done, failed or cancelled."""
 

@@ -23,6 +23,7 @@ CONDITIONS = {
     "ask, in a list": lambda agent: agent.ask("Pay?") not in [False, None],
     "receive": lambda agent: agent.receive(),
     "result": lambda agent: agent.get_run("review").result(),
+    "status": lambda agent: agent.get_run("review").status() != "failed",
     "refund.done": lambda agent: refund.done(7),
 }
 
