@@ -14,7 +14,7 @@ import re
 from typing import Any, Final
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.json import JSON
+from tallystick._model.json import JSON, decode
 from tallystick._model.secret import SECRET
 from tallystick.secrets.references import MARK, MARK_START, with_texts
 
@@ -58,6 +58,11 @@ def with_hidden_escapes(text: bytes) -> bytes:
 def with_visible_escapes(text: bytes) -> bytes:
     """Return JSON text whose escapes are still there after it is decoded."""
     return _HIDDEN.sub(b"secret!", text) if b"u0073ecret" in text else text
+
+
+def as_written(text: bytes) -> JSON:
+    """Return the value of stored JSON text without its escapes. References stay as they are."""
+    return unescaped(decode(with_visible_escapes(text))) if may_have_references(text) else decode(text)
 
 
 def _escaped_key(key: str) -> str:

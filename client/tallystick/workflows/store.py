@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
-from tallystick._model.json import JSON, JSONLike, Key, check_text, key_text
+from tallystick._model.json import JSON, JSONLike, Key, check_text, dumps, key_text
 from tallystick._model.log import Consistency
 from tallystick._model.question_names import is_hold
 from tallystick._model.shaped import without_shape
@@ -19,14 +19,15 @@ from tallystick._rpc.older_nodes import needs_upgraded_nodes
 from tallystick._rpc.retry import Retry
 from tallystick._rpc.watch import read_watch
 from tallystick._shared.calls import ClientCalls
-from tallystick.errors import Invalid, NotFound
+from tallystick.errors import Denied, Invalid, NotFound, Reason
 from tallystick.payloads.payloads import Payloads
 from tallystick.runs.identity import NOTE
 from tallystick.runs.large_results import LargeResults
 from tallystick.runs.notes import DIVERGED
 from tallystick.runs.questions import Questions
+from tallystick.secrets.escaping import as_written, may_have_references
 from tallystick.v1 import common_pb2, workflow_pb2
-from tallystick.workflows.arguments import Arguments
+from tallystick.workflows.arguments import Arguments, without_details
 from tallystick.workflows.values import STATUSES, RunInfo, RunStatus, ScheduleInfo, run_info, schedule_info, steps_name
 
 if TYPE_CHECKING:
@@ -133,11 +134,35 @@ class WorkflowStore:
 
     async def start(self, request: workflow_pb2.StartRunRequest, arguments: Arguments) -> workflow_pb2.RunInfo:
         what = f"the JSON of the arguments of workflow {request.workflow}"
-        stored = arguments.to_store()
-        request.arguments, request.actor = await self.values.store(arguments.identity, None, what), self.actor
+        stored, text = arguments.to_store(), self.values.text(arguments.identity)
+        request.arguments, request.actor = await self.values.store_text(text, None, what), self.actor
         if arguments.details:
             request.detailed_arguments = await self.values.store(stored, None, what)
-        return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
+        # The nodes compare the stored text of the arguments, which clients escape in different ways, or not at all.
+        if request.continues and may_have_references(text) and (plain := dumps(as_written(text))) != text:
+            request.arguments = await self._continued_arguments(request, plain) or request.arguments
+        try:
+            return (await self.write(lambda stub: stub.StartRun, request, request.id)).run
+        except Invalid as error:
+            if error.reason is Reason.KEY_REUSED and may_have_references(text):
+                with suppress(Denied, NotFound):
+                    run = (await self.get(request.agent.agent, request.id)).run
+                    found = await self.values.load(run.arguments, None)
+                    forms = found, dumps(without_details(as_written(found)))
+                    if run.workflow == request.workflow and dumps(as_written(text)) in forms:
+                        return run
+            raise
+
+    async def _continued_arguments(self, request: workflow_pb2.StartRunRequest, plain: bytes) -> bytes | None:
+        """Return the stored arguments of an unfinished run that 0.3.0 has started with this unescaped text."""
+        unfinished = set(RunStatus) - {RunStatus.DONE, RunStatus.CANCELLED}
+        async with aclosing(self.pages("", request.agent.agent, request.workflow, unfinished)) as pages:
+            for run in (await anext(pages)).runs:
+                with suppress(NotFound):
+                    stored = (await self.get(run.agent, run.id)).run.arguments
+                    if await self.values.load(stored, None) == plain:
+                        return stored
+        return None
 
     async def info(self, run: workflow_pb2.RunInfo, now_unix_ms: int, *, is_paused: bool) -> RunInfo:
         """Convert a run, without its arguments and result. The detail of a held run is the text of its question."""

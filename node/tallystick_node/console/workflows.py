@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 from tallystick import JSON, Client, RunInfo, RunStatus
 from tallystick._model.json import decode
 from tallystick.runs.large_results import payload_reference
+from tallystick.secrets.escaping import as_written
 from tallystick.v1 import workflow_pb2
 from tallystick.workflows.store import WorkflowStore
 from tallystick.workflows.values import is_unserved, run_info
@@ -65,7 +66,7 @@ async def read_details(client: Client, agent: str, run_id: str) -> Details:
     """Return one run."""
     found = await _store(client).get(agent, run_id)
     info = run_info(found.run, found.now_unix_ms, is_paused=found.is_paused)
-    arguments, outcome = _arguments_text(decode(found.run.arguments)), decode(found.run.result)
+    arguments, outcome = _arguments_text(as_written(found.run.arguments)), as_written(found.run.result)
     if info.status is not RunStatus.FAILED:
         return Details(info, arguments, "" if outcome is None else value_text(outcome))
     match outcome:

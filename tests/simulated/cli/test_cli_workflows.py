@@ -12,6 +12,7 @@ import pytest
 
 import tallystick
 from tallystick import TallystickError, Undecided
+from tallystick.secrets import Env
 from tallystick.workflows.store import WorkflowStore
 from tallystick_node.cli import main
 from tallystick_node.cli.connection import Connection
@@ -222,3 +223,17 @@ async def test_a_write_with_an_unknown_outcome_says_how_to_repeat_it(cluster, cl
 def test_wrong_options_start_nothing(options):
     with pytest.raises(click.UsageError):
         main.main(["run", "start", "ann", "echo", *options, "-e", "unused.invalid:1"], standalone_mode=False)
+
+
+@tallystick.workflow
+async def take_message(agent):
+    await agent.receive()
+
+
+@simulated()
+async def test_text_that_looks_like_a_reference_is_shown_as_it_was_written(cluster, client, says):
+    await client.agent("a").send("{{secret:env:K}}")
+    async with cluster.connect(secrets=[Env("K")]) as back, back.worker(take_message):
+        await (await client.agent("a").start(take_message, id="r")).result()
+    for flags in ([], ["--json"]):
+        assert "{{secret:env:K}}" in (await says(cluster, "run", "show", "a", "r", *flags)).out

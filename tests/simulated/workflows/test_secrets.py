@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+from unittest import mock
 
 import pytest
 
 import tallystick
+from tallystick._model.json import encode
 from tallystick.secrets import Env
 from tests.simulated.workflows.harness import (
     happened,
@@ -149,3 +151,33 @@ async def test_the_arguments_of_an_interrupted_step_stay_text(cluster, client):
     async with cluster.connect(**CLIENTS["with sources"]) as back, back.worker(mailing):
         await run.result()
     assert happened == [TEXT["texts"]] * 2
+
+
+async def start_unescaped(client, workflow, given):
+    """Starts the run "r" as a client of 0.3.0 without sources does."""
+    with mock.patch.object(type(client._workflows.values), "text", staticmethod(encode)):
+        await client.agent("a").start(workflow, given, id="r")
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 300_000], ids=["small", "payload"])
+@pytest.mark.parametrize("first", ["older", "plain", "with sources"])
+@simulated()
+async def test_any_client_can_repeat_a_start(cluster, client, first, padding):
+    given = [TEXT, padding, 1]
+    async with cluster.connect(**CLIENTS["with sources"]) as back:
+        if first == "older":
+            await start_unescaped(client, fail, given)
+        for each in (client, back) if first == "plain" else (back, client):
+            assert (await each.agent("a").start(fail, given, id="r")).id == "r"
+            for other in [(echo, given), (fail, [TEXT, padding, True])]:
+                with pytest.raises(tallystick.Invalid, match="other arguments"):
+                    await each.agent("a").start(*other, id="r")
+
+
+@simulated()
+async def test_run_continues_what_an_older_client_has_begun(cluster, client):
+    await start_unescaped(client, fail, TEXT["texts"])
+    for _ in range(2):
+        with pytest.raises(ValueError, match="say"):
+            await client.agent("a").run(fail, TEXT["texts"])
+    assert [run.id async for run in client.runs()] == ["r"]

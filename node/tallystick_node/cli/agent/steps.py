@@ -18,6 +18,7 @@ from tallystick._model.step_names import RunStep, is_bookkeeping, is_error, read
 from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
 from tallystick.runs.step_values import SETTLED, StepError
+from tallystick.secrets.escaping import as_written
 from tallystick_node.cli.connection import AGENT, Connection, branch_option, connection_options
 from tallystick_node.cli.json_input import read_value
 from tallystick_node.cli.output import cell, compact_json, console, table, time_cell, write_json
@@ -157,7 +158,7 @@ async def _end(
 def _row(step: Step) -> list[Text]:
     came = str(step.error) if step.error is not None else ""
     if step.status is StepStatus.COMPLETED:
-        came = compact_json(step.result, _WIDTH)
+        came = compact_json(as_written(step.result_json), _WIDTH)
     if step.refused_change_json:
         came = f"change refused: {came}"
     status = cell(step.status, _STYLES[step.status])
@@ -165,7 +166,7 @@ def _row(step: Step) -> list[Text]:
         about = step.result.get("step", "") if isinstance(step.result, dict) else ""
         status, came = cell("noted", "dim"), str(about)
         if is_error(step.name):
-            status, came = cell("raised", "red"), str(step.result)
+            status, came = cell("raised", "red"), str(as_written(step.result_json))
     return [
         cell(step.name if step.status is StepStatus.BEGUN else readable_name(step.name)),  # `end-step` needs it whole
         status,

@@ -15,6 +15,7 @@ from tallystick._model import json_records
 from tallystick._model.json import clock
 from tallystick._util.printable import one_line
 from tallystick.runs.identity import ONCE
+from tallystick.secrets.escaping import as_written
 from tallystick_node.cli.agent.steps import step_table
 from tallystick_node.cli.connection import AGENT, Connection, complete_agent, connection_options
 from tallystick_node.cli.errors import CliError, ExitCode
@@ -106,7 +107,8 @@ async def _show(connection: Connection, name: str, run_id: str) -> None:
         run = await agent.get_run(run_id).info()
         steps = await _steps(agent, run)
     if connection.as_json:
-        write_json({**json_records.whole_run(run), "steps": [json_records.step(step) for step in steps]})
+        records = [{**json_records.step(step), "result": as_written(step.result_json)} for step in steps]
+        write_json({**json_records.whole_run(run), "steps": records})
         return
     out = console()
     out.print(cell(describe(run), "bold"), soft_wrap=True)
