@@ -200,7 +200,7 @@ def check_text(**texts: str | None) -> None:
         except UnicodeEncodeError as error:
             raise Invalid(
                 f"{name} is not valid text: half an emoji or another cut character at position {error.start} of"
-                f" '{_printable(text):.100}'",
+                f" '{_printable(error.object):.100}'",
                 metadata={"field": name, "position": str(error.start)},
             ) from None
 

@@ -121,7 +121,7 @@ class Shapes:
         extra, fields = dict(given), {}
         for name, field in kind.model_fields.items():
             if (key := field.serialization_alias or field.alias or name) in extra:
-                item = extra.pop(key)
+                item: Any = extra.pop(key)
                 if inner := shape.get("parts", {}).get(name):
                     item = self._with_models(_models_in(field.annotation), item, inner)
                 with suppress(ValueError):  # It may be newer than its class, as in the reply of an SDK.
