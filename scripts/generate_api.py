@@ -70,7 +70,7 @@ TOPICS: Final = (
         "[The guide to runs](../../guides/runs.md) explains how `Agent.run` and steps work together. Most classes here "
         "belong to [steps that you name yourself](../../guides/named-steps.md), and to turns.",
         "runs.step_decorator runs.retry runs.questions runs.pause runs.step_values runs",
-        "step GiveUp Question Step Steps Turn",
+        "step is_transient GiveUp Question Step Steps Turn",
     ),
     Topic(
         "workflows",
@@ -79,7 +79,7 @@ TOPICS: Final = (
         "send messages and wait are [methods of the agent](agent.md#workflows), and those that start workers and list "
         "runs are [methods of the client](client.md#workflows).",
         "workflows.decorator workflows.emit workflows.handle workflows.worker workflows",
-        "workflow emit usage RunHandle Worker RunInfo",
+        "workflow emit usage current_run RunHandle Worker RunInfo",
     ),
     Topic(
         "leases",

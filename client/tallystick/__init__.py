@@ -188,6 +188,8 @@ if TYPE_CHECKING:
     from tallystick.teams.values import TeamCheckpoint as TeamCheckpoint
     from tallystick.teams.values import TeamState as TeamState
     from tallystick.teams.values import Transacted as Transacted
+    from tallystick.workflows.current_run import CurrentRun as CurrentRun
+    from tallystick.workflows.current_run import current_run as current_run
     from tallystick.workflows.decorator import Workflow as Workflow
     from tallystick.workflows.decorator import workflow as workflow
     from tallystick.workflows.emit import emit as emit
@@ -257,6 +259,7 @@ _EXPORTS: Final = (
     ("tallystick.teams.transaction", "TeamTransaction"),
     ("tallystick.teams.values", "TeamCheckpoint TeamState Transacted"),
     ("tallystick.workflows.decorator", "Workflow workflow"),
+    ("tallystick.workflows.current_run", "CurrentRun current_run"),
     ("tallystick.workflows.emit", "emit usage"),
     ("tallystick.workflows.handle", "RunHandle"),
     ("tallystick.workflows.values", "Cancelled OutputEvent RunCancelled RunInfo RunName RunStatus"),

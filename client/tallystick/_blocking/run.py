@@ -49,6 +49,7 @@ def run_sync(
     call = portal.run(block.__aenter__())
     try:
         if call.scope is not None:
+            call.scope.run.given_agent = agent
             with call.scope.entered():
                 call.result = function(agent, *args, **kwargs)
     except BaseException as error:

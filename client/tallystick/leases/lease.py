@@ -94,7 +94,7 @@ class Lease:
         self._is_lost = False
         self._over = asyncio.Event()
         self._keeping: asyncio.Task[None] | None = None
-        self._may_defer_begins = False
+        self._may_defer_begins, self._effect_seed = False, ""
         self._run_prefix = ""
         self._run_start: lease_pb2.RunStart | None = None
         self.seen_epoch: int | None = None
@@ -183,7 +183,14 @@ class Lease:
         await self._renew(self._leases.renewals.renew_single, timeout_s)
 
     def _upkeep(self) -> Upkeep:
-        return Upkeep(self._renew_while_blocked, self._renew_in_step, None, self._raise_epoch, self._deferring_s)
+        return Upkeep(
+            self._renew_while_blocked,
+            self._renew_in_step,
+            None,
+            self._raise_epoch,
+            self._deferring_s,
+            self._effect_seed,
+        )
 
     def _deferring_s(self) -> float | None:
         if not self._may_defer_begins:
@@ -349,7 +356,7 @@ class Lease:
             ends_s = sent_s + info.ttl_ms / 1000
             if ends_s > clock() or clock() >= deadline_s:  # else the answer came too late for the lease to be usable
                 self._info, self._ttl_s, self._confirmed_s = info, info.ttl_ms / 1000, sent_s
-                self._may_defer_begins = answer.may_defer_begins
+                self._may_defer_begins, self._effect_seed = answer.may_defer_begins, answer.effect_seed
                 self._run_start = answer.run_start if answer.HasField("run_start") else None
                 return
 

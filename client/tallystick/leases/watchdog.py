@@ -6,6 +6,7 @@ blocking SDK does, and the watchdog notices that.
 
 - A client has one watchdog thread, which exists only while steps run. It sends nothing while the loop responds.
 - A lease is renewed only while one of its steps runs, because a program that hangs elsewhere must lose its lease.
+- The execution of a workflow counts as a step, named `WORKFLOW`, so that its code can stop at a breakpoint.
 - A step that is past its time limit does not count. If it is the one that blocks the loop, no other step counts either.
 """
 
@@ -30,6 +31,8 @@ from tallystick.v1 import lease_pb2, lease_pb2_grpc
 
 CHECK_S: Final = 0.1
 """The interval at which the thread checks the event loop."""
+
+WORKFLOW: Final = ""
 
 _LATE_PERIODS: Final = 1.25
 """The thread renews a lease after this many of its periods. The event loop does so after at most 1.1."""
@@ -196,7 +199,10 @@ class Watchdog:
         suspects = [step for step in steps if step.task is blocking]
         if any(step.deadline_s <= now_s for step in suspects):
             return
+        in_steps = [step.renewal.request for step in steps if step.name != WORKFLOW]
         for step in steps:
+            if step.name == WORKFLOW and step.renewal.request in in_steps:
+                continue  # The time limits of its steps decide.
             if now_s < step.deadline_s and step.renewal.is_due(_LATE_PERIODS):
                 _report(suspects[-1] if suspects else step, is_blocking=bool(suspects))
                 step.renewal.renew()
@@ -206,9 +212,9 @@ def _report(step: _RunningStep, *, is_blocking: bool) -> None:
     if not step.is_reported:
         step.is_reported = True
         log.warning(
-            "the event loop is blocked %s step %s of agent %s, so a thread renews the lease. "
+            "the event loop is blocked %s %s of agent %s, so a thread renews the lease. "
             "Move blocking calls into `await asyncio.to_thread(...)`",
             "by" if is_blocking else "during",
-            readable_name(step.name),
+            "a workflow" if step.name == WORKFLOW else f"step {readable_name(step.name)}",
             step.renewal.request.agent.agent,
         )

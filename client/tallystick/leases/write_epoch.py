@@ -55,6 +55,7 @@ class Upkeep(NamedTuple):
         raise_epoch: replaces the lease by one with the next epoch, or raises `StaleOwner`.
         deferring_s: returns for how many more seconds a step may run before its begin is stored. That is what is left
             of the lease, or 0 if its renewal is overdue, or None if not all nodes support it.
+        effect_seed: as in `AcquireLeaseResponse`.
     """
 
     renew_while_blocked: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -62,6 +63,7 @@ class Upkeep(NamedTuple):
     acquire_again: AcquireAgain | None = None
     raise_epoch: Callable[[], Awaitable[None]] | None = None
     deferring_s: Callable[[], float | None] = lambda: None
+    effect_seed: str = ""
 
 
 _NO_UPKEEP: Final = Upkeep()
@@ -182,6 +184,11 @@ class WriteEpoch:
     def renewed_in_step(self, name: str) -> AbstractContextManager[object]:
         """Return the block for a step: the lease, if there is one, is renewed even if the step blocks."""
         return self._upkeep.renew_in_step(name)
+
+    @property
+    def effect_seed(self) -> str:
+        """The seed that came with the lease, or ""."""
+        return self._upkeep.effect_seed
 
     def deferring_s(self) -> float | None:
         """Return for how many more seconds a step may run before its begin is stored. See `Upkeep`."""

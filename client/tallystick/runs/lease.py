@@ -62,6 +62,7 @@ class RunLease:
             self.acquire_again,
             lambda: self.acquire_again(self.epoch, after="a pause"),
             self._own.deferring_s,
+            self._own.effect_seed,
         )
         try:
             self._fence.take(self, upkeep)

@@ -150,6 +150,7 @@ class Runs:
             replay = Replay(self._agent.name, name, log, gate, self._environment.rng, guard, module=module)
             asking = Asking(self._key, replay, self._environment.unix_ms, lambda _, *asked: self._questions.ask(*asked))
             run = Run(self._key, replay, asking, submit)
+            run.given_agent, run.effect_seed = self._agent, self._writer.fence.effect_seed
             await self._load(run, function, found)
             self._scope = scope = Scope(run)
             call = RunCall(scope)

@@ -1,23 +1,30 @@
-"""The arguments of a step in short, for people: `ticket=7, text="Where is my par…`."""
+"""The arguments and errors of a step in short, for people: `ticket=7, text="Where is my par…`."""
 
 from __future__ import annotations
 
+import os
+import re
+import traceback
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from tallystick._model.json import JSON, encode
+from tallystick._util.printable import one_line
 from tallystick.secrets.redaction import Redaction
 
 if TYPE_CHECKING:
     from tallystick.secrets.guard import Guard
 
 PREVIEW_CHARS: Final = 200
-"""Maximum length of the preview of a step's arguments."""
+"""Maximum length of the preview of a step's arguments, and of an error's message in a log line."""
 
 _LEAST_CHARS: Final = 40
 """A long argument keeps at least this much. It is cut so that it doesn't hide those after it."""
 
 _KNOWN_KINDS: Final = Redaction(kinds=True)
+_PACKAGE: Final = str(Path(__file__).parents[1]) + os.sep
+_LIBRARY: Final = re.compile(f"(site|dist)-packages|^<frozen|^{re.escape(str(Path(traceback.__file__).parent))}")
 
 
 def preview_of(arguments: Mapping[str, JSON], guard: Guard | None) -> str:
@@ -29,6 +36,24 @@ def preview_of(arguments: Mapping[str, JSON], guard: Guard | None) -> str:
         text = encode(value) if guard is None else guard.redaction.json(encode(value), keep_types=True)
         shown.append(_cut(f"{name}={_KNOWN_KINDS.json(text, keep_types=True).decode()}", each_chars))
     return _cut(", ".join(shown), PREVIEW_CHARS)
+
+
+def error_line(error: BaseException, guard: Guard | None, raised: BaseException | None = None) -> str:
+    """Return an error's class, its last place outside libraries, and its message, which is redacted like a preview.
+
+    Args:
+        raised: has the traceback, if the error itself was only wrapped in it.
+    """
+    stack = traceback.extract_tb((raised or error).__traceback__)
+    frames = [each for each in stack if not each.filename.startswith(_PACKAGE)]
+    own = [each for each in frames if not _LIBRARY.search(each.filename)] or frames
+    place = f" at {own[-1].filename}:{own[-1].lineno}" if own else ""
+    try:
+        text = str(error).encode(errors="replace").decode()
+    except Exception:  # noqa: BLE001 - the error's own `__str__` has failed
+        text = ""
+    text = _KNOWN_KINDS.text(text if guard is None else guard.redaction.text(text))
+    return one_line(f"{type(error).__name__}{place}: {_cut(text, PREVIEW_CHARS)}".removesuffix(": "))
 
 
 def _cut(text: str, chars: int) -> str:

@@ -35,6 +35,7 @@ from tallystick.runs.former_calls import find_former
 from tallystick.runs.identity import call_name, call_parts
 from tallystick.runs.log import EarlierStep, Effect, RunLog, StoredStep, returning
 from tallystick.runs.notes import FAILURE, KEPT, WAIT, Note, Notes
+from tallystick.runs.previews import error_line
 from tallystick.runs.retry import mark_final
 from tallystick.runs.scope import Caller, Scope, outside_runs
 from tallystick.runs.state import STATE, SpareCopies, StepState
@@ -92,6 +93,7 @@ class Call:
     failure: Note | None = None
     outcome_seq: int = 0
     began: int = 0
+    attempts: int = 0
     to_forget: list[Note] = field(default_factory=list)
 
     @property
@@ -144,10 +146,10 @@ class Replay:
         gate: holds back its steps during a pause.
         guard: that of the client, if it redacts secrets.
         module: that of the run's function.
-        sleep: waits between two attempts.
 
     Attributes:
         control: None for a run that is no workflow.
+        skips_pauses: a test has set it, so an attempt follows the last one at once.
     """
 
     def __init__(
@@ -160,7 +162,6 @@ class Replay:
         guard: Guard | None = None,
         *,
         module: str = "",
-        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self.run_name: Final = run
         self.log: Final = log
@@ -170,8 +171,9 @@ class Replay:
         self.divergence: Final = Divergence(agent, self.stored, self.notes, log)
         self.cause: Final = Origin(run_module=module).cause
         self.control: Control | None = None
+        self.skips_pauses = False
         self._agent, self._module = agent, module
-        self._gate, self._rng, self._guard, self._sleep = gate, rng, guard, sleep
+        self._gate, self._rng, self._guard = gate, rng, guard
         self._completed: dict[str, int] = {}
         self._spare_copies: SpareCopies = {}
 
@@ -324,9 +326,9 @@ class Replay:
                 if pause_s is None:
                     raise
                 text = "step %s of agent %s failed (%s), attempt %d of %d: next one in %.1f s"
-                kind = type(error).__name__
-                logger.warning(text, step.label, self._agent, kind, number, step.retry.attempts, pause_s)
-            await self._sleep(pause_s)
+                what = error_line(error, self._guard)
+                logger.warning(text, step.label, self._agent, what, number, step.retry.attempts, pause_s)
+            await asyncio.sleep(0 if self.skips_pauses else pause_s)
         raise AssertionError("the last attempt returns or raises")
 
     async def attempt(
@@ -349,6 +351,9 @@ class Replay:
                 state = StepState(await self.log.state(), step.types, self._spare_copies)
                 filled[STATE] = state.value
             inner = Scope(scope.run, call.name, call.caller, has_state=has_state or scope.has_state)
+            inner.attempt = call.attempts = call.attempts + 1
+            # Other steps get the node's key only in those attempts whose begin isn't deferred.
+            inner.effect_key = effect_key if step.takes_key or step.once_per else ""
             result = await self._call_function(call, inner, lambda: invoke(step_call, inner, filled))
             if has_state:
                 changes = state.operations(self._guard)

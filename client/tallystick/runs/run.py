@@ -39,6 +39,8 @@ class Run:
         workflow, execution: the name and the `Execution` of a workflow.
 
     Attributes:
+        given_agent: the object that its function gets.
+        effect_seed: distinguishes its steps from those with the same names in another store, or of a deleted agent.
         threads: the unfinished tasks of its pools, outside steps, each with the id of its thread; 0 before it has one.
     """
 
@@ -62,6 +64,8 @@ class Run:
         self.submit: Final[Submit[JSON]] = submit or partial(asyncio.run_coroutine_threadsafe, loop=self.loop)
         self.threads: Final[dict[object, int]] = {}
         self.has_ended = False
+        self.given_agent: object = None
+        self.effect_seed = ""
         self._once = OnceSteps(replay, asking)
         self._counted_steps: set[tuple[Scope, str]] = set()
         self._has_steps = False

@@ -57,7 +57,8 @@ class Scope:
         asked_done: digests of the steps about which `done()` was asked.
         asked_ahead: the step for which `done()` last said no, if the code then called one from an earlier `done()`.
         cancelled: the name of a call that was cancelled, or "".
-        attempt: in a workflow, the number of the step's attempt; 0 for the run itself.
+        attempt: the number of the step's attempt; 0 for the run itself.
+        effect_key: the node's key for a decorated step, or "" if it follows from `Run.effect_seed`; otherwise None.
     """
 
     def __init__(self, run: Run, inside: str = "", caller: Caller | None = None, *, has_state: bool = False) -> None:
@@ -77,6 +78,7 @@ class Scope:
         self.asked_ahead = ""
         self.cancelled = ""
         self.attempt = 0
+        self.effect_key: str | None = None
 
     @property
     def chain(self) -> tuple[Scope, ...]:

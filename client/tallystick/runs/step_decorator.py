@@ -136,9 +136,10 @@ def step(
             `effect_key` nor `retry_on`. To end the attempts early, use `raise tallystick.GiveUp(error)`.
         retry_on: The error classes to retry. You can also pass a function that gets the error and returns True, False
             or the seconds to wait, up to an hour. By default, all errors are retried except `TypeError`, `NameError`
-            and `AttributeError`. Tallystick's own errors are never retried.
+            and `AttributeError`. Tallystick's own errors are never retried. See also `tallystick.is_transient`.
         backoff: The first pause in seconds, which doubles with each attempt up to a minute. You can also pass a
-            function that gets the number of the failed attempt and returns the pause.
+            function that gets the number of the failed attempt and returns the pause. If the error's response has a
+            longer `Retry-After`, the step waits for that long, up to an hour.
         timeout_s: The time limit of each attempt in seconds, for an `async def` only. An attempt that takes longer
             fails with `TimeoutError`, although its effect may have happened.
 
@@ -162,7 +163,7 @@ def step(
 def _wrap(decorated: StepFunction) -> Callable[..., Any]:
     called, done = _async_step(decorated) if decorated.is_async else _plain_step(decorated)
     wrapped = functools.wraps(decorated.function)(called)
-    vars(wrapped)["done"] = done
+    vars(wrapped).update(done=done, _step=decorated)
     return wrapped
 
 
@@ -171,7 +172,7 @@ def _plain_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
         scope = CURRENT.get()
         if scope is None:
             with _outside_run(decorated, kwargs), Unfreezing():
-                return decorated.function(*args, **kwargs)
+                return decorated.body(*args, **kwargs)
         try:
             return scope.run.call_from_thread(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again
@@ -191,7 +192,7 @@ def _async_step(decorated: StepFunction) -> tuple[Callable[..., Any], Callable[.
         scope = CURRENT.get()
         if scope is None:
             with _outside_run(decorated, kwargs), Unfreezing():
-                return await cast("Awaitable[object]", decorated.function(*args, **kwargs))
+                return await cast("Awaitable[object]", decorated.body(*args, **kwargs))
         try:
             return await scope.run.call_async(scope, decorated.call(args, kwargs))
         except Exception as error:  # noqa: BLE001 - raised again

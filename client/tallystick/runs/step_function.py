@@ -44,6 +44,7 @@ class StepFunction:
         once_per: parameters that name a call that happens once for the agent's life.
         identified_by: the parameters that identify a call in a run; None for all.
         accepts: its signature without the parameters that the run fills.
+        replacements: what tests have put in place of its body.
     """
 
     function: Callable[..., object]
@@ -55,6 +56,12 @@ class StepFunction:
     signature: inspect.Signature
     accepts: inspect.Signature
     types: Types = field(repr=False)
+    replacements: list[Callable[..., object]] = field(default_factory=list, compare=False, kw_only=True)
+
+    @property
+    def body(self) -> Callable[..., object]:
+        """What a call runs."""
+        return self.replacements[-1] if self.replacements else self.function
 
     @property
     def takes_key(self) -> bool:
@@ -187,7 +194,7 @@ class StepCall:
         """Call a plain function and return its result as JSON."""
         bound = self.bound(filled)
         with scope.entered(), self._watching_changes(), Unfreezing():
-            return self._result(self.step.function(*bound.args, **bound.kwargs))
+            return self._result(self.step.body(*bound.args, **bound.kwargs))
 
     async def run_async(self, scope: Scope, filled: Mapping[str, object]) -> JSON:
         """Call a coroutine function and return its result as JSON.
@@ -203,7 +210,7 @@ class StepCall:
         try:
             async with asyncio.timeout(timeout_s) as limit:
                 with renewed_for(timeout_s), scope.entered(), self._watching_changes(), Unfreezing():
-                    result = self.step.function(*bound.args, **bound.kwargs)
+                    result = self.step.body(*bound.args, **bound.kwargs)
                     return self._result(await result if inspect.isawaitable(result) else result)
         except TimeoutError:
             if not limit.expired():

@@ -11,7 +11,8 @@
     with SimCluster(nodes=3, seed=7) as cluster:
         cluster.run(scenario)                          # `async def scenario(cluster): ...`
 
-`run` calls the function of an agent's run without a store (`tallystick.testing.runs`).
+`run` runs a function or a workflow without a store to set up, and `replace_step` mocks the body of a step
+(`tallystick.testing.runs`).
 
     run(support, [{"id": 7, "text": "Hello"}], answers={"Send to ticket 7?": True})
 
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
     from tallystick.testing.nemesis import fault_lists
     from tallystick.testing.node_process import LocalClusterError
     from tallystick.testing.repeatable import NotRepeatable, check_repeatable
-    from tallystick.testing.runs import run
+    from tallystick.testing.runs import replace_step, run
     from tallystick.testing.sim_cluster import Deadlock, RealIOError, SimCluster, SimulationFailed
     from tallystick.testing.sync_cluster import SyncLocalCluster
     from tallystick.testing.wait import eventually
@@ -80,6 +81,7 @@ _ON_DEMAND: Final = {
     "faults": "fault_runner",
     "find": "fault_search",
     "flaky": "flaky_client",
+    "replace_step": "runs",
     "replay": "fault_search",
     "run": "runs",
 }
@@ -131,6 +133,7 @@ __all__ = [
     "find",
     "flaky",
     "register",
+    "replace_step",
     "replay",
     "run",
     "steps",

@@ -1,17 +1,17 @@
 """Run an agent's function in a test without a store: `run(support, tickets, answers={...})`.
 
 Steps, their checks and their attempts are those of `Agent.run`, without pauses. Their results are kept in memory until
-the function returns.
+the function returns. A workflow needs more than that, so `workflows.py` runs it.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
+import inspect
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from random import Random
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, cast, overload
 
@@ -21,6 +21,8 @@ from tallystick._model.json import JSON, JSONLike, decode, encode
 from tallystick._model.shaped import decode_result, encode_result
 from tallystick._util.caller_thread import Submit
 from tallystick._util.must_await import must_await
+from tallystick._util.signatures import signature
+from tallystick.errors import Invalid
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.outbox.apply_operations import apply_operation
 from tallystick.runs.asking import Asking
@@ -30,8 +32,10 @@ from tallystick.runs.replay import Call, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run
 from tallystick.runs.scope import CURRENT, Scope
-from tallystick.runs.step_function import check_not_generator, is_async
+from tallystick.runs.step_function import StepFunction, check_not_generator, is_async
 from tallystick.runs.threads import RunExecutor, watching_threads
+from tallystick.workflows.decorator import Workflow, stored_call
+from tallystick.workflows.execution import UnderTest
 
 ResultT = TypeVar("ResultT")
 
@@ -39,6 +43,7 @@ Answers: TypeAlias = "Mapping[str, JSONLike] | Callable[[Question], JSONLike]"
 """Answers by question, or by a part of its text; or a function that returns the answer."""
 
 _AGENT: Final = ("test", "test", "main")
+_NO_INBOX: Final = object()
 
 
 @overload
@@ -46,7 +51,8 @@ def run(
     function: Callable[..., Coroutine[Any, Any, ResultT]],
     *args: object,
     answers: Answers | None = None,
-    state: dict[str, JSON] | None = None,
+    state: dict[str, Any] | None = None,
+    inbox: Any = _NO_INBOX,
     **kwargs: object,
 ) -> Coroutine[Any, Any, ResultT]: ...
 
@@ -56,7 +62,8 @@ def run(
     function: Callable[..., ResultT],
     *args: object,
     answers: Answers | None = None,
-    state: dict[str, JSON] | None = None,
+    state: dict[str, Any] | None = None,
+    inbox: Any = _NO_INBOX,
     **kwargs: object,
 ) -> ResultT: ...
 
@@ -65,32 +72,99 @@ def run(
     function: Callable[..., Any],
     *args: object,
     answers: Answers | None = None,
-    state: dict[str, JSON] | None = None,
+    state: dict[str, Any] | None = None,
+    inbox: Any = _NO_INBOX,
     **kwargs: object,
 ) -> Any:
-    """Call a function as `Agent.run` does, with an agent that has no store, and return its result.
+    """Call a function as `Agent.run` does, without a store to set up, and return its result.
+
+    A plain function gets an agent that has only steps and questions. A workflow gets a whole agent, on a temporary node
+    whose clock skips its sleeps and timeouts. Failed steps are retried without a pause.
 
     Example:
         def test_support():
             run(support, [{"id": 7, "text": "Hello"}], answers={"Send to ticket 7?": True})
 
     Args:
-        function: a plain function, or a coroutine function: then `await` the call.
+        function: a function or a workflow. If it is an `async def`, `await` the call.
         answers: for the questions that it asks (`agent.ask`). The longest text that is in the question counts.
-        state: the agent's state, for steps that have it. Their changes are made in this dictionary.
+        state: the agent's state. The run's changes are made in this dictionary.
+        inbox: the messages for a workflow's `agent.receive`. A function with a parameter of this name gets it instead.
 
     Raises:
-        LookupError: a question has no answer here.
+        LookupError: a question has no answer here, or a workflow waits for something that cannot come.
     """
-    asking, steps = _Answers(answers or {}), _Memory({} if state is None else state)
+    state = {} if state is None else state
+    asking, steps = _Answers(answers or {}), _Memory(state)
+    if inbox is not _NO_INBOX and (
+        not isinstance(function, Workflow) or "inbox" in signature(function.function).parameters
+    ):
+        kwargs["inbox"], inbox = inbox, _NO_INBOX
+    if isinstance(function, Workflow) and (function.is_async or _can_be_stored(function, args, kwargs)):
+        from tallystick.testing.workflows import run_workflow  # It loads the code of clusters.
+
+        messages = () if inbox is _NO_INBOX else inbox
+        running = run_workflow(function, args, kwargs, UnderTest(asking.answer, {}), state, messages)
+        if function.is_async:
+            return running
+        with _portal() as portal:
+            return portal.run(running)
     check_not_generator(function)
     if is_async(function):
         return _run_async(function, args, kwargs, asking, steps)
+    with _portal() as portal:
+        made = portal.run(_make(asking, steps, portal.submit))
+        made.run.given_agent = SyncTestAgent(portal, TestAgent(made))
+        with _executing(made):
+            return function(made.run.given_agent, *args, **kwargs)
+
+
+@contextmanager
+def replace_step(step: Callable[..., object], body: Callable[..., object]) -> Iterator[None]:
+    """Let a step call `body` in place of its function within the block, in the whole process.
+
+    It stays a step with the same name and options, so its results are stored and its failures are retried.
+
+    Example:
+        with replace_step(draft, lambda text: "Hello"):
+            assert run(support, "Hi") == "Hello"
+
+    Args:
+        body: a mock, or a function with the same parameters. For an async step, it may be plain or async.
+
+    Raises:
+        TypeError: `step` is not a step, or it is a plain function and `body` is async.
+    """
+    decorated = getattr(step, "_step", None)
+    if not isinstance(decorated, StepFunction) or not callable(body):
+        raise TypeError("replace_step takes a function that is decorated with @tallystick.step, and its replacement")
+    if is_async(body) and not decorated.is_async:
+        raise TypeError(f"step {decorated.label} is a plain function, so its replacement can't be async")
+
+    async def awaited(*args: object, **kwargs: object) -> object:
+        result = body(*args, **kwargs)
+        return await result if inspect.isawaitable(result) else result
+
+    replacement = awaited if decorated.is_async else body
+    decorated.replacements.append(replacement)
+    try:
+        yield
+    finally:
+        decorated.replacements.remove(replacement)
+
+
+def _can_be_stored(workflow: Workflow[Any], args: tuple[object, ...], kwargs: Mapping[str, object]) -> bool:
+    """A test may pass a mock to a blocking workflow, which then runs like a plain function."""
+    with suppress(Invalid):
+        return bool(stored_call(workflow, args, kwargs))
+    return False
+
+
+@contextmanager
+def _portal() -> Iterator[Portal]:
     portal = Portal()
     try:
-        made = portal.run(_make(asking, steps, portal.submit))
-        with _executing(made):
-            return function(SyncTestAgent(portal, TestAgent(made)), *args, **kwargs)
+        yield portal
     finally:
         portal.close(_nothing)
 
@@ -128,7 +202,7 @@ class TestAgent:
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
             f"the agent of tallystick.testing.run has no {name!r}, since it has no store: use a LocalCluster, "
-            "or a SimCluster, in which a workflow's sleep takes no real time"
+            "or a SimCluster, or test a workflow whose arguments are JSON"
         )
 
 
@@ -237,14 +311,18 @@ async def _run_async(
     steps: _Memory,
 ) -> Any:
     scope = await _make(asking, steps)
+    scope.run.given_agent = TestAgent(scope)
     with _executing(scope):
-        return await function(TestAgent(scope), *args, **kwargs)
+        return await function(scope.run.given_agent, *args, **kwargs)
 
 
 async def _make(answers: _Answers, steps: _Memory, submit: Submit[JSON] | None = None) -> Scope:
-    replay = Replay(_AGENT[1], "test", steps, PauseGate(), Random(0), sleep=lambda _: asyncio.sleep(0))
+    replay = Replay(_AGENT[1], "test", steps, PauseGate(), Random(0))
+    replay.skips_pauses = True
     asking = Asking(_AGENT, replay, lambda: time.time_ns() // 1_000_000, answers.answer)
-    return Scope(Run(_AGENT, replay, asking, submit))
+    made = Run(_AGENT, replay, asking, submit)
+    made.effect_seed = "test"
+    return Scope(made)
 
 
 async def _nothing() -> None:

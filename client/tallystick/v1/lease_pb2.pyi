@@ -185,9 +185,14 @@ class AcquireLeaseResponse(_message.Message):
     REPLAYED_FIELD_NUMBER: _builtins.int
     MAY_DEFER_BEGINS_FIELD_NUMBER: _builtins.int
     RUN_START_FIELD_NUMBER: _builtins.int
+    EFFECT_SEED_FIELD_NUMBER: _builtins.int
     replayed: _builtins.bool
     may_defer_begins: _builtins.bool
     """all nodes support `begins` and `releases_lease` of EndStepRequest"""
+    effect_seed: _builtins.str
+    """A client derives idempotency keys from this without a request. It stays the same until the agent is deleted, also
+    in a restored cluster. It is empty at older nodes.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -204,10 +209,11 @@ class AcquireLeaseResponse(_message.Message):
         replayed: _builtins.bool = ...,
         may_defer_begins: _builtins.bool = ...,
         run_start: Global___RunStart | None = ...,
+        effect_seed: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease", "run_start", b"run_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "lease", b"lease", "may_defer_begins", b"may_defer_begins", "replayed", b"replayed", "run_start", b"run_start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effect_seed", b"effect_seed", "header", b"header", "lease", b"lease", "may_defer_begins", b"may_defer_begins", "replayed", b"replayed", "run_start", b"run_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar, overload
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from types import ModuleType
+from typing import Any, Final, Generic, TypeVar, cast, overload
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
@@ -175,6 +177,19 @@ def workflow(
     if function is None:
         return functools.partial(Workflow, name=name, max_recoveries=max_recoveries, strict=strict)
     return Workflow(function, name, max_recoveries, strict)
+
+
+def workflows_in(*starts: object) -> Iterator[Workflow[Any]]:
+    """Yield the workflows among these objects, then those of the modules among them and of the modules they import."""
+    left, seen = deque(starts), set()
+    while left:
+        item = left.popleft()
+        # Libraries have lazy modules and proxies, which `vars` and `isinstance` would set off.
+        if issubclass(type(item), Workflow):
+            yield cast("Workflow[Any]", item)
+        elif issubclass(type(item), ModuleType) and id(item) not in seen:
+            seen.add(id(item))
+            left += object.__getattribute__(item, "__dict__").values()
 
 
 def stored_call(

@@ -14,7 +14,8 @@ import re
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import datetime
+from contextvars import ContextVar
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -22,11 +23,14 @@ from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, check_text
 from tallystick._shared.calls import ClientCalls
 from tallystick.errors import Conflict, Reason, Refused, TallystickError
+from tallystick.leases.watchdog import WORKFLOW
 from tallystick.leases.write_epoch import PauseGate
 from tallystick.runs.asking import Asking
 from tallystick.runs.identity import NOTE
 from tallystick.runs.log import AgentLog
 from tallystick.runs.pitfalls import cleaned_up_while_waiting
+from tallystick.runs.previews import error_line
+from tallystick.runs.questions import Question
 from tallystick.runs.replay import Call, Replay
 from tallystick.runs.retry import GiveUp
 from tallystick.runs.run import Run, recorded
@@ -68,6 +72,21 @@ class Blocking(NamedTuple):
     submit: Submit[JSON]
 
 
+class UnderTest(NamedTuple):
+    """What `tallystick.testing.run` gives its workers. Their runs are suspended soon, and retry steps without a pause.
+
+    Attributes:
+        answer: replaces the wait for an answer.
+        errors: gets the error of each failed run with its traceback, by the run's agent and id.
+    """
+
+    answer: Callable[[Call, Question, float | None], Awaitable[JSON]]
+    errors: dict[tuple[str, str], Exception]
+
+
+UNDER_TEST: Final[ContextVar[UnderTest | None]] = ContextVar("tallystick_under_test", default=None)
+
+
 class Execution:
     """Executes one claimed run.
 
@@ -94,6 +113,7 @@ class Execution:
         self.store: Final = writer.store
         self.id: Final = stored.id
         self.number: Final = stored.number
+        self.retries: Final = stored.retries
         self.agent: Final = (agent.namespace, agent.name, agent.branch)
         self.gate: Final = PauseGate()
         self.is_strict: Final = is_strict or workflow.strict
@@ -106,8 +126,10 @@ class Execution:
         self._oldest_read: int | None = None
 
         runtime, name = self._calls.runtime, steps_name(stored.token)
+        test = UNDER_TEST.get()
+        answer = test.answer if test else lambda *args: self.waits.answer(*args)
         self._replay = Replay(agent.name, name, self._agent_log, self.gate, runtime.rng, self._calls.guard)
-        asking = Asking(self.agent, self._replay, runtime.unix_ms, lambda *args: self.waits.answer(*args), stored.token)
+        asking = Asking(self.agent, self._replay, runtime.unix_ms, answer, stored.token)
         submit = blocking.submit if blocking else None
         self.run: Final = Run(self.agent, self._replay, asking, submit, workflow=workflow.name, execution=self)
         self._scope, self._code = Scope(self.run), Code(self.run, is_blocking=blocking is not None)
@@ -121,6 +143,9 @@ class Execution:
         self._hold = Hold(self.run, stored, self._people, self.waits, *parts[1:], is_strict=self.is_strict)
         self._replay.control = self.control
         self._replay.divergence.decide, self._replay.divergence.is_busy = self._hold.decide, self._code.may_continue
+        if test:
+            self._replay.skips_pauses = True
+            self.suspension.press()
         self._last_kept = ""
 
     # For the worker
@@ -138,7 +163,8 @@ class Execution:
         try:
             with suppress(Suspended), self.suspension.reaching_store(), watching_threads():
                 await self._load()
-                await self._end(*await self._run_code())
+                with self._agent_log.fence.renewed_in_step(WORKFLOW):
+                    await self._end(*await self._run_code())
         finally:
             if not self.run.has_ended:
                 self.abandon()
@@ -166,6 +192,11 @@ class Execution:
         self.suspension.abandon()
 
     # For the calls of the code
+
+    @property
+    def scheduled(self) -> datetime | None:
+        """The time for which a schedule has started the run. The node has put it into the id, in seconds."""
+        return datetime.fromtimestamp(int(self.id.split("-")[2]), UTC) if self._stored.schedule else None
 
     def has_read(self, seq: int) -> None:
         """Record that the code has read the state at a seq, which a retry needs again."""
@@ -263,6 +294,7 @@ class Execution:
         arguments = await self.store.load(self._stored.arguments)
         await self.suspension.check_not_over()
         agent = self._agent if self._blocking is None else self._blocking.agent(self._agent)
+        self.run.given_agent, self.run.effect_seed = agent, self._stored.token
         function = self._workflow.with_arguments(agent, arguments, is_strict=self.is_strict)
         with scope.entered():
             code = self._code.start(function)
@@ -285,15 +317,16 @@ class Execution:
         ending = [note for failure in scope.failures.that_ended(error) for note in failure.notes]
         forget = [] if isinstance(error, GiveUp) else self._replay.notes.drop(ending)
         await self._replay.notes.write()
-        frames = traceback.extract_tb(error.__traceback__)
+        raised, frames = error, traceback.extract_tb(error.__traceback__)
         if isinstance(error, GiveUp):
             error = error.error
         if not isinstance(error, Exception):
             error = RuntimeError(f"workflow {self._workflow.name} ended with {type(error).__name__}")
         own = [frame for frame in frames if not _NOT_THE_WORKFLOWS.search(frame.filename.replace("\\", "/"))]
-        place = f"{own[-1].filename}:{own[-1].lineno}" if own else "its start"
-        text = "run %s of agent %s has failed with %s at %s; `tallystick run show` has the message"
-        logger.warning(text, self.id, self.agent[1], type(error).__name__, place)
+        what = error_line(error, self._calls.guard, raised)
+        logger.warning("run %s of agent %s has failed with %s", self.id, self.agent[1], what)
+        if test := UNDER_TEST.get():
+            test.errors[self.agent[1], self.id] = error
         return {"error": stored_error(error), "forget": list(forget), "traceback": "".join(traceback.format_list(own))}
 
     async def _end(self, status: workflow_pb2.RunStatus.ValueType, result: JSON) -> None:

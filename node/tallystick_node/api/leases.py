@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from functools import partial
 
 from tallystick._model.owned_names import pause_request, prefix_of_questions
@@ -46,7 +47,14 @@ class LeaseServicer(calls.StoreServicer, lease_pb2_grpc.LeaseServiceServicer):
             replayed=done.replayed,
             may_defer_begins=self._log.version >= Since.DEFERRED_BEGINS,
             run_start=self._log.read_or_stop(lambda: self._run_start(target, prefix)) if prefix else None,
+            effect_seed=self._log.read_or_stop(lambda: self._effect_seed(target)),
         )
+
+    def _effect_seed(self, target: Target) -> str:
+        if not (effects_id := self._log.effects_id):
+            return ""
+        life = f"\n{target.namespace}\n{target.agent}\n{self._reads.steps.deletion_count(target)}"
+        return hashlib.sha256(effects_id + life.encode()).hexdigest()
 
     def _run_start(self, target: Target, prefix: str) -> lease_pb2.RunStart:
         """This node has applied the acquisition, and so all that earlier holders have written."""

@@ -6,17 +6,17 @@ import importlib
 import importlib.util
 import sys
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
-import tallystick
 from tallystick._util.printable import printable
 from tallystick.schemas import Known, SchemaKnowledge, Upcaster
+from tallystick.workflows.decorator import workflows_in
 from tallystick_node.cli.errors import CliError, ExitCode
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def load_workflows(texts: Sequence[str]) -> list[Workflow[Any]]:
     by_name: dict[str, Workflow[Any]] = {}
     for text in texts:
         module, name = _module(text)
-        found = list(_workflows_in(_attribute(module, name) if name else module))
+        found = list(workflows_in(_attribute(module, name) if name else module))
         if not found:
             advice = "Decorate a function with @tallystick.workflow, at the top level of the module."
             raise CliError(f"{text} has no workflow", ExitCode.USAGE, advice)
@@ -70,19 +70,6 @@ def load_workflows(texts: Sequence[str]) -> list[Workflow[Any]]:
                 advice = "Give one of them another name, with @tallystick.workflow(name=...)."
                 raise CliError(f"two workflows have the name {each.name!r}, {places}", ExitCode.USAGE, advice)
     return list(by_name.values())
-
-
-def _workflows_in(start: object) -> Iterator[Workflow[Any]]:
-    """Yield a workflow, or those of a module and of the modules that it has imported as a whole."""
-    left, seen = [start], set()
-    while left:
-        item = left.pop()
-        # Libraries have lazy modules and proxies, which `vars` and `isinstance` would set off.
-        if issubclass(type(item), tallystick.Workflow):
-            yield cast("Workflow[Any]", item)
-        elif issubclass(type(item), ModuleType) and id(item) not in seen:
-            seen.add(id(item))
-            left += object.__getattribute__(item, "__dict__").values()
 
 
 def _module(text: str) -> tuple[ModuleType, str]:

@@ -139,6 +139,11 @@ class ReplicatedLog:
         return self._replica.version
 
     @property
+    def effects_id(self) -> bytes:
+        """The cluster's random id for effect keys; empty before version 2."""
+        return self._replica.effects_id
+
+    @property
     def leading_term(self) -> int | None:
         """Raft term that this node believes that it leads, or None."""
         return self._replica.raft.term if self._replica.raft.is_leader else None

@@ -258,6 +258,10 @@ class StepQueries:
             reads = streams[0] if len(streams) == 1 else heapq.merge(*streams)
             return take_page(reads, limit, limits.PAGE_BYTES, _result_bytes)
 
+    def deletion_count(self, target: Target) -> int:
+        """Return how often an agent of this name was deleted, which gives its steps new effect keys."""
+        return self._tables.deletion_count(target)
+
     def last_seq(self, target: Target) -> int:
         """Return the sequence number at which a log ends; 0 if it does not exist."""
         log = self._tables.log(target)

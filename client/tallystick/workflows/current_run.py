@@ -1,0 +1,78 @@
+"""`tallystick.current_run`: what code can know of the run that has called it."""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import datetime
+from typing import Any, Final
+
+from tallystick.errors import Invalid
+from tallystick.runs.scope import CURRENT, Scope
+from tallystick.workflows.execution import execution_of
+
+_KEY_CHARS: Final = 32
+
+
+class CurrentRun:
+    """The run that the calling code belongs to. `tallystick.current_run` returns it.
+
+    Attributes:
+        agent: The agent that the run's function got, which is a blocking one if that function is.
+        id: The id of the run. For a run of a plain function, it is the prefix of the names of its steps.
+        workflow: The name of the workflow, or "" for a run of a plain function.
+        attempt: The number of the step's attempt, from 1. A workflow counts across restarts, and a plain run doesn't.
+            Outside a step, it is 1 plus the number of times that the workflow's run was retried.
+        scheduled: The time in UTC for which a schedule has started the run, or None if no schedule has. If several
+            times were missed, it is the first of them.
+    """
+
+    def __init__(self, scope: Scope) -> None:
+        execution = execution_of(scope)
+        retries = execution.retries if execution and not scope.inside else 0
+        self.agent: Final[Any] = scope.run.given_agent
+        self.id: Final[str] = execution.id if execution else scope.run.name
+        self.workflow: Final[str] = scope.run.workflow
+        self.attempt: Final[int] = scope.attempt or 1 + retries
+        self.scheduled: Final[datetime | None] = execution.scheduled if execution else None
+        self._scope = scope
+
+    def __repr__(self) -> str:
+        return f"CurrentRun({self.agent.name!r}, {self.id!r})"
+
+    @property
+    def client(self) -> Any:
+        """The client of the agent."""
+        return self.agent.client
+
+    @property
+    def effect_key(self) -> str | None:
+        """An idempotency key that is the same in all attempts at this call of a `tallystick.step`; None outside one.
+
+        If the step has the parameter `effect_key`, both are the same. Adding or removing that parameter changes the
+        key. Prefer the parameter for payments and the like: only it marks a step as an effect that a replay must not
+        repeat with other arguments, and lets a step with `once_per` be retried without asking a person.
+
+        Raises:
+            Invalid: This is a run of a plain function, and the node is of version 0.3.0 or older.
+        """
+        scope = self._scope
+        if scope.effect_key != "":
+            return scope.effect_key
+        if not scope.run.effect_seed:
+            raise Invalid("current_run().effect_key needs upgraded nodes. Give the step the parameter effect_key")
+        return hashlib.sha256(
+            "\n".join([scope.run.effect_seed, *scope.run.agent[:2], scope.inside]).encode()
+        ).hexdigest()[:_KEY_CHARS]
+
+
+def current_run() -> CurrentRun | None:
+    """Return the run that the calling code belongs to, or None outside a run. It sends no request.
+
+    Example:
+        @tallystick.step
+        async def notify(text):
+            run = tallystick.current_run()
+            await chat.post(text, author=run.agent.name, idempotency_key=run.effect_key)
+    """
+    scope = CURRENT.get()
+    return None if scope is None or scope.run.has_ended else CurrentRun(scope)
