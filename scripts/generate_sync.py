@@ -73,6 +73,8 @@ NARROWED: Final = frozenset({("MapView", "update")})
 """Methods that take less than those of the collection do."""
 LOOSE: Final = {("ListView", "__setitem__"): "index, assignment"}
 """Overloaded methods whose pairs of types their own signature cannot say."""
+OVERLOADED: Final = frozenset(("Agent", name) for name in ("ask", "run", "schedule", "start"))
+"""Methods whose overloads take arguments that mypy can't match with their own signature."""
 BASES: Final = (("tallystick.contexts.views.root", "View"),)
 """Base classes, whose public methods the twins of their subclasses have too."""
 COLLECTIONS: Final = frozenset({"Generic", "Mapping", "MutableMapping", "MutableSequence", "MutableSet"})
@@ -272,8 +274,9 @@ def _method(node: Function, owner: str, used: set[str]) -> str:
         raise SystemExit(f"{owner}.{node.name} has no return type")
     decorators = {item.id for item in node.decorator_list if isinstance(item, ast.Name)}
     if "overload" in decorators:
-        used.update(["overload", *_names(node.returns)])
-        return f"    @overload\n    def {node.name}({_signature(node, used)}) -> {ast.unparse(node.returns)}: ...\n"
+        used.add("overload")
+        signature, returns = _signature(_with_plain_functions(node, owner), used), _returned(node.returns, "", used)[0]
+        return f"    @overload\n    def {node.name}({signature}) -> {returns}: ...\n"
     is_property = "property" in decorators
     called = CALLED_HERE.get((owner, node.name), ())
     inner = f"self._inner.{node.name}" + ("" if is_property else f"({_arguments(node, called)})")
@@ -300,6 +303,8 @@ def _method(node: Function, owner: str, used: set[str]) -> str:
     head = "    @property\n" if is_property else ""
     ignored = "  # type: ignore[override]" if (owner, node.name) in NARROWED else ""
     signature = _signature(_with_plain_functions(node, owner), used)
+    if (owner, node.name) in OVERLOADED:
+        signature = f"  # type: ignore[misc]\n{signature}"
     head += f"    def {node.name}({signature}) -> {returns}:{ignored}\n"
     body += f"  # type: ignore[{LOOSE[owner, node.name]}]" if (owner, node.name) in LOOSE else ""
     docstring = "" if node.name.startswith("__") else _docstring(node, 8)

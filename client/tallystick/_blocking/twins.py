@@ -13,7 +13,7 @@ from datetime import datetime, tzinfo
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, overload
 
 from tallystick._blocking.portal import Portal, SyncIterator
 from tallystick._blocking.run import run_sync, sync_worker
@@ -41,7 +41,7 @@ from tallystick._model.schemas import Compatibility, Schema, SchemaCheck, Subjec
 from tallystick._model.secret import Secret
 from tallystick._model.status import EndpointStatus, MemberInfo, NodeStatus
 from tallystick.access import Access, AccessRules, Caller
-from tallystick.agents.agent import DEFAULT_TAIL, Agent
+from tallystick.agents.agent import DEFAULT_TAIL, Agent, ScalarT
 from tallystick.agents.append_stream import DEFAULT_WINDOW, AppendStream, PendingAppend
 from tallystick.agents.timeline import Timeline
 from tallystick.contexts.node_records import Verified
@@ -73,7 +73,7 @@ from tallystick.secrets.client_secrets import Secrets
 from tallystick.teams.team import Team
 from tallystick.teams.transaction import AgentLike, TeamTransaction, TransactionPart
 from tallystick.teams.values import TeamCheckpoint, TeamState, Transacted
-from tallystick.workflows.decorator import Workflow
+from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow
 from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.store import Duration, IfBusy
 from tallystick.workflows.values import OutputEvent, RunInfo, RunStatus, ScheduleInfo
@@ -829,7 +829,7 @@ class SyncAgent:
         """The agent's history: differences, reverts, undo and redo."""
         return SyncHistory(self._portal, self._inner.history)
 
-    def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
+    def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> Any:
         """Return the agent's current state, or `{}` if the agent doesn't exist yet.
 
         You get your own copy, so changing it stores nothing. Use `read` if you also need the seq, or if you want an
@@ -1591,7 +1591,20 @@ class SyncAgent:
             )
         )
 
+    @overload
     def run(
+        self, function: Callable[..., ResultT], *args: object, resume: bool, ttl_s: float = ..., **kwargs: object
+    ) -> ResultT: ...
+
+    @overload
+    def run(
+        self, function: Callable[..., ResultT], *args: object, resume: bool = ..., ttl_s: float, **kwargs: object
+    ) -> ResultT: ...
+
+    @overload
+    def run(self, function: Callable[Concatenate[Any, P], ResultT], *args: P.args, **kwargs: P.kwargs) -> ResultT: ...
+
+    def run(  # type: ignore[misc]
         self,
         function: Callable[..., ResultT],
         *args: object,
@@ -1701,14 +1714,29 @@ class SyncAgent:
             )
         )
 
+    @overload
     def ask(
+        self, question: JSONLike, *, response_schema: None = ..., id: Key | None = ..., timeout_s: float | None = ...
+    ) -> bool: ...
+
+    @overload
+    def ask(
+        self, question: JSONLike, *, response_schema: type[ScalarT], id: Key | None = ..., timeout_s: float | None = ...
+    ) -> ScalarT: ...
+
+    @overload
+    def ask(
+        self, question: JSONLike, *, response_schema: object, id: Key | None = ..., timeout_s: float | None = ...
+    ) -> Any: ...
+
+    def ask(  # type: ignore[misc]
         self,
         question: JSONLike,
         *,
         id: Key | None = None,
         response_schema: Mapping[str, JSONLike] | type | None = None,
         timeout_s: float | None = None,
-    ) -> JSON:
+    ) -> Any:
         """Ask a person a question and wait for the answer (human in the loop), also across restarts of the program.
 
         The question is stored, so any client can answer it: with `Client.answer`, in the console, or with the command
@@ -1768,7 +1796,106 @@ class SyncAgent:
         """
         self._inner.use_run()
 
+    @overload
     def start(
+        self,
+        workflow: Workflow[ResultT],
+        /,
+        *,
+        id: Key | None,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, ...], ResultT],
+        first: FirstT,
+        /,
+        *,
+        id: Key | None,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT],
+        first: FirstT,
+        second: SecondT,
+        /,
+        *args: object,
+        id: Key | None,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Workflow[ResultT],
+        /,
+        *args: object,
+        id: Key | None = ...,
+        at: datetime | Duration | None,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Workflow[ResultT],
+        /,
+        *args: object,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: Workflow[ResultT],
+        /,
+        *args: object,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy,
+        **kwargs: object,
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self, workflow: Startable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs
+    ) -> SyncRunHandle[ResultT]: ...
+
+    @overload
+    def start(
+        self,
+        workflow: str,
+        /,
+        *args: object,
+        id: Key | None = ...,
+        at: datetime | Duration | None = ...,
+        timeout: Duration | None = ...,
+        if_busy: IfBusy = ...,
+        **kwargs: object,
+    ) -> SyncRunHandle[Any]: ...
+
+    def start(  # type: ignore[misc]
         self,
         workflow: Workflow[ResultT] | str,
         /,
@@ -1899,7 +2026,44 @@ class SyncAgent:
         """
         return self._portal.run(self._inner.random_id(key=key))
 
+    @overload
     def schedule(
+        self, name: str, workflow: Workflow[Any], /, *, cron: str, timezone: str | tzinfo = ..., **kwargs: object
+    ) -> ScheduleInfo: ...
+
+    @overload
+    def schedule(
+        self,
+        name: str,
+        workflow: Startable[Concatenate[FirstT, ...], Any],
+        first: FirstT,
+        /,
+        *,
+        cron: str,
+        timezone: str | tzinfo = ...,
+        **kwargs: object,
+    ) -> ScheduleInfo: ...
+
+    @overload
+    def schedule(
+        self,
+        name: str,
+        workflow: Startable[Concatenate[FirstT, SecondT, ...], Any],
+        first: FirstT,
+        second: SecondT,
+        /,
+        *args: object,
+        cron: str,
+        timezone: str | tzinfo = ...,
+        **kwargs: object,
+    ) -> ScheduleInfo: ...
+
+    @overload
+    def schedule(
+        self, name: str, workflow: str, /, *args: object, cron: str, timezone: str | tzinfo = ..., **kwargs: object
+    ) -> ScheduleInfo: ...
+
+    def schedule(  # type: ignore[misc]
         self,
         name: str,
         workflow: Workflow[Any] | str,

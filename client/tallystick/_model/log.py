@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 
 from tallystick._model.brief import brief, brief_fields
 from tallystick._model.causality import Observed
@@ -292,7 +292,7 @@ class Snapshot:
         given_version: schema version of `state`, which upcasters may have migrated.
     """
 
-    state: JSON
+    state: Any
     seq: int
     revision: Revision
     hash: bytes = b""

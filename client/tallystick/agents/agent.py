@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import datetime, tzinfo
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, TypeVar, cast, overload
 
 from tallystick import ops
 from tallystick._model import convert
@@ -82,7 +82,7 @@ from tallystick.schemas.pydantic_models import ModelInstance, ModelT, TypedSnaps
 from tallystick.schemas.version_cache import has_no_state
 from tallystick.v1 import common_pb2, reads_pb2
 from tallystick.workflows import handle
-from tallystick.workflows.decorator import Workflow, stored_call
+from tallystick.workflows.decorator import FirstT, P, SecondT, Startable, Workflow, stored_call
 from tallystick.workflows.execution import Execution, current_execution
 from tallystick.workflows.handle import ResultT, RunHandle
 from tallystick.workflows.store import Duration, IfBusy, WorkflowStore, start_request
@@ -92,6 +92,9 @@ if TYPE_CHECKING:
     from tallystick._client import Client
 
 DEFAULT_TAIL: Final = 100
+
+
+ScalarT = TypeVar("ScalarT", bool, int, float, str)
 
 
 class Agent:
@@ -166,7 +169,7 @@ class Agent:
 
     # Reading the state and the log
 
-    async def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> JSON:
+    async def get_state(self, *, consistency: Consistency | None = None, timeout_s: float | None = None) -> Any:
         """Return the agent's current state, or `{}` if the agent doesn't exist yet.
 
         You get your own copy, so changing it stores nothing. Use `read` if you also need the seq, or if you want an
@@ -932,7 +935,22 @@ class Agent:
 
     # Runs and steps
 
+    @overload
     async def run(
+        self, function: Callable[..., Awaitable[ResultT]], *args: object, resume: bool,
+        ttl_s: float = ..., **kwargs: object,
+    ) -> ResultT: ...  # fmt: skip
+    @overload
+    async def run(
+        self, function: Callable[..., Awaitable[ResultT]], *args: object, resume: bool = ...,
+        ttl_s: float, **kwargs: object,
+    ) -> ResultT: ...  # fmt: skip
+    @overload
+    async def run(
+        self, function: Callable[Concatenate[Any, P], Awaitable[ResultT]], *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> ResultT: ...  # fmt: skip
+    async def run(  # type: ignore[misc]
         self,
         function: Callable[..., Awaitable[ResultT]],
         *args: object,
@@ -1062,7 +1080,22 @@ class Agent:
             self._arguments.check(name, args, stacklevel=2)
         return await self._steps.results.restored(result, timeout_s)
 
-    @must_await
+    @overload
+    async def ask(
+        self, question: JSONLike, *, response_schema: None = ..., id: Key | None = ...,
+        timeout_s: float | None = ...,
+    ) -> bool: ...  # fmt: skip
+    @overload
+    async def ask(
+        self, question: JSONLike, *, response_schema: type[ScalarT], id: Key | None = ...,
+        timeout_s: float | None = ...,
+    ) -> ScalarT: ...  # fmt: skip
+    @overload
+    async def ask(
+        self, question: JSONLike, *, response_schema: object, id: Key | None = ...,
+        timeout_s: float | None = ...,
+    ) -> Any: ...  # fmt: skip
+    @must_await  # type: ignore[misc]
     async def ask(
         self,
         question: JSONLike,
@@ -1070,7 +1103,7 @@ class Agent:
         id: Key | None = None,  # noqa: A002 - as LangGraph, MCP and others call it
         response_schema: Mapping[str, JSONLike] | type | None = None,
         timeout_s: float | None = None,
-    ) -> JSON:
+    ) -> Any:
         """Ask a person a question and wait for the answer (human in the loop), also across restarts of the program.
 
         The question is stored, so any client can answer it: with `Client.answer`, in the console, or with the command
@@ -1132,7 +1165,52 @@ class Agent:
 
     # Workflows
 
+    # Typing can't add keywords to a ParamSpec, so each option needs its own forms. Those for `id` check two arguments.
+    @overload
     async def start(
+        self, workflow: Workflow[ResultT], /, *, id: Key | None, at: datetime | Duration | None = ...,
+        timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[Concatenate[FirstT, ...], ResultT], first: FirstT, /, *, id: Key | None,
+        at: datetime | Duration | None = ..., timeout: Duration | None = ..., if_busy: IfBusy = ...,  # noqa: ASYNC109
+        **kwargs: object,
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[Concatenate[FirstT, SecondT, ...], ResultT], first: FirstT,
+        second: SecondT, /, *args: object, id: Key | None, at: datetime | Duration | None = ...,
+        timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Workflow[ResultT], /, *args: object, id: Key | None = ...,
+        at: datetime | Duration | None, timeout: Duration | None = ..., if_busy: IfBusy = ...,  # noqa: ASYNC109
+        **kwargs: object,
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Workflow[ResultT], /, *args: object, id: Key | None = ...,
+        at: datetime | Duration | None = ..., timeout: Duration | None, if_busy: IfBusy = ...,  # noqa: ASYNC109
+        **kwargs: object,
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Workflow[ResultT], /, *args: object, id: Key | None = ...,
+        at: datetime | Duration | None = ..., timeout: Duration | None = ..., if_busy: IfBusy,  # noqa: ASYNC109
+        **kwargs: object,
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: Startable[P, ResultT], /, *args: P.args, **kwargs: P.kwargs,
+    ) -> RunHandle[ResultT]: ...  # fmt: skip
+    @overload
+    async def start(
+        self, workflow: str, /, *args: object, id: Key | None = ..., at: datetime | Duration | None = ...,
+        timeout: Duration | None = ..., if_busy: IfBusy = ..., **kwargs: object,  # noqa: ASYNC109
+    ) -> RunHandle[Any]: ...  # fmt: skip
+    async def start(  # type: ignore[misc]
         self,
         workflow: Workflow[ResultT] | str,
         /,
@@ -1263,7 +1341,26 @@ class Agent:
         """
         return await self._execution("random_id").random_id(key)
 
+    @overload
     async def schedule(
+        self, name: str, workflow: Workflow[Any], /, *, cron: str, timezone: str | tzinfo = ..., **kwargs: object,
+    ) -> ScheduleInfo: ...  # fmt: skip
+    @overload
+    async def schedule(
+        self, name: str, workflow: Startable[Concatenate[FirstT, ...], Any], first: FirstT, /, *,
+        cron: str, timezone: str | tzinfo = ..., **kwargs: object,
+    ) -> ScheduleInfo: ...  # fmt: skip
+    @overload
+    async def schedule(
+        self, name: str, workflow: Startable[Concatenate[FirstT, SecondT, ...], Any], first: FirstT,
+        second: SecondT, /, *args: object, cron: str, timezone: str | tzinfo = ..., **kwargs: object,
+    ) -> ScheduleInfo: ...  # fmt: skip
+    @overload
+    async def schedule(
+        self, name: str, workflow: str, /, *args: object, cron: str, timezone: str | tzinfo = ...,
+        **kwargs: object,
+    ) -> ScheduleInfo: ...  # fmt: skip
+    async def schedule(  # type: ignore[misc]
         self,
         name: str,
         workflow: Workflow[Any] | str,

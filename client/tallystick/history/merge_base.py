@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from tallystick._model.json import JSON, PAYLOAD
 from tallystick._model.log import MergedBranch, Snapshot
@@ -122,7 +122,7 @@ class BranchSource:
     async def _state_at(self, point: BranchPoint) -> JSON:
         found = await state_at(self._agent.on_branch(point.branch), point.seq, self._timeout_s)
         await self._agent.check_versions(self._theirs, found, timeout_s=self._timeout_s)
-        return found.state
+        return cast("JSON", found.state)
 
     async def _only_incremented(
         self, numbers: dict[Tokens, Number], point: BranchPoint, since: int, branch_point: int

@@ -244,7 +244,7 @@ class KeptState:
             self.seq, self._state = snapshot.seq, snapshot.state
             self._waiting = {seq: made for seq, made in waiting.items() if seq > snapshot.seq}
             self._advance()
-        return snapshot.state
+        return cast("JSON", snapshot.state)
 
     def saw_begin(self, seq: int, kept_seq: int | None) -> None:
         """Record the entry that began a step. `kept_seq` is what `self.seq` was before its request was sent."""

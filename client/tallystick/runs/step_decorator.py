@@ -9,58 +9,21 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from tallystick._util.must_await import MustAwait
 from tallystick.errors import Invalid, TallystickError
 from tallystick.runs.current import CURRENT
 from tallystick.runs.retry import FIRST_PAUSE_S, Backoff, GiveUp, RetryOn, RetryPolicy
 from tallystick.runs.step_function import EFFECT_KEY, StepFunction, Unfreezing, step_function
+from tallystick.runs.step_types import AsyncStep, Decorator, FilledStep, FilledT, P, PlainStep, ResultT
 
 if TYPE_CHECKING:
     from tallystick.runs.scope import Scope
 
-P = ParamSpec("P")
-ResultT = TypeVar("ResultT")
-ResultT_co = TypeVar("ResultT_co", covariant=True)
 
-
-class PlainStep(Protocol[P, ResultT_co]):
-    """A plain function that is a step."""
-
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> ResultT_co:
-        """Run the step, or return its result if it has happened."""
-
-    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., ResultT_co]:
-        """Return the method of an object."""
-
-    def done(self, *values: object) -> bool:
-        """Return whether the step has happened for these values of `once_per`."""
-
-
-class AsyncStep(Protocol[P, ResultT_co]):
-    """A coroutine function that is a step."""
-
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ResultT_co]:
-        """Run the step, or return its result if it has happened."""
-
-    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Coroutine[Any, Any, ResultT_co]]:
-        """Return the method of an object."""
-
-    def done(self, *values: object) -> Awaitable[bool]:
-        """Return whether the step has happened for these values of `once_per`."""
-
-
-class Decorator(Protocol):
-    """Makes a function a step."""
-
-    @overload
-    def __call__(  # type: ignore[overload-overlap]  # a coroutine function is a function too
-        self, function: Callable[..., Coroutine[Any, Any, ResultT]], /
-    ) -> AsyncStep[..., ResultT]: ...
-
-    @overload
-    def __call__(self, function: Callable[..., ResultT], /) -> PlainStep[..., ResultT]: ...
+@overload
+def step(function: FilledT, /) -> FilledStep[FilledT]: ...
 
 
 @overload

@@ -7,7 +7,7 @@ import inspect
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from types import ModuleType
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tallystick._inspection.closures import captured
 from tallystick._model.json import JSON, check_text
@@ -17,7 +17,12 @@ from tallystick.runs.json_conversion import Types
 from tallystick.runs.step_function import is_async, is_generator
 from tallystick.workflows.arguments import Arguments, Input, read_arguments
 
+P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
+ResultT_co = TypeVar("ResultT_co", covariant=True)
+ReturnT = TypeVar("ReturnT")
+FirstT = TypeVar("FirstT")
+SecondT = TypeVar("SecondT")
 
 MAX_RECOVERIES: Final = 10
 """Default number of times that a run may lose its worker without completing a step in between."""
@@ -32,6 +37,8 @@ class Workflow(Generic[ResultT]):
         name: the name under which its runs are stored.
         strict: the option of `tallystick.workflow` with this name.
     """
+
+    _result: ResultT  # Only type checkers read it, through `Startable`.
 
     def __init__(
         self, function: Callable[..., Any], name: str | None, max_recoveries: int, strict: bool = False
@@ -50,7 +57,7 @@ class Workflow(Generic[ResultT]):
     def __repr__(self) -> str:
         return f"Workflow({self.name!r})"
 
-    def __call__(self, *args: object, **kwargs: object) -> Any:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.function(*args, **kwargs)
 
     def check_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
@@ -129,18 +136,40 @@ class Workflow(Generic[ResultT]):
         return "needs a name: a lambda has none" if self.name in ("", "<lambda>") else ""
 
 
-@overload
-def workflow(function: Callable[..., Coroutine[Any, Any, ResultT]], /) -> Workflow[ResultT]: ...
+class Startable(Protocol[P, ResultT_co]):
+    """For type checkers: a `Workflow` that has the parameters `P` after its agent."""
+
+    def __call__(self, agent: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @property
+    def _result(self) -> ResultT_co: ...
+
+
+if TYPE_CHECKING:
+
+    class TypedWorkflow(Workflow[ResultT], Generic[P, ReturnT, ResultT]):
+        """A workflow with the signature of its function. `Workflow` itself keeps its one type parameter."""
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> ReturnT: ...
+
+    AsyncWorkflow = TypedWorkflow[P, Coroutine[Any, Any, ResultT], ResultT]
+
+    class _Decorator(Protocol):
+        @overload
+        def __call__(self, function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncWorkflow[P, ResultT]: ...
+        @overload
+        def __call__(self, function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, ResultT]: ...
 
 
 @overload
-def workflow(function: Callable[..., ResultT], /) -> Workflow[ResultT]: ...
+def workflow(function: Callable[P, Coroutine[Any, Any, ResultT]], /) -> AsyncWorkflow[P, ResultT]: ...
 
 
 @overload
-def workflow(
-    *, name: str | None = None, max_recoveries: int = MAX_RECOVERIES, strict: bool = False
-) -> Callable[[Callable[..., Any]], Workflow[Any]]: ...
+def workflow(function: Callable[P, ResultT], /) -> TypedWorkflow[P, ResultT, ResultT]: ...
+
+
+@overload
+def workflow(*, name: str | None = None, max_recoveries: int = MAX_RECOVERIES, strict: bool = False) -> _Decorator: ...
 
 
 def workflow(
