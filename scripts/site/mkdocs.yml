@@ -51,6 +51,8 @@ nav:
       - how-to/approvals.md
       - how-to/team.md
       - how-to/timers.md
+      - how-to/models.md
+      - how-to/debug.md
       - how-to/folder-to-cluster.md
       - how-to/test-partitions.md
   - Guides:

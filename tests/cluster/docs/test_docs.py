@@ -23,6 +23,7 @@ from tests.cluster.harness.cluster import Cluster
 from tests.cluster.harness.docs import (
     ENCRYPTION_PAGE,
     HTTP_PAGE,
+    MODEL_PAGES,
     PRODUCTION_PAGE,
     PROGRAM_S,
     PYTEST_S,
@@ -64,7 +65,7 @@ def _endpoints(cluster):
     [
         pytest.param(page, marks=pytest.mark.long if page in LONG_PAGES else ())
         for page in PAGES
-        if page not in {*TLS_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE} and blocks(page)
+        if page not in {*TLS_PAGES, *MODEL_PAGES, ENCRYPTION_PAGE, HTTP_PAGE, PRODUCTION_PAGE} and blocks(page)
     ],
 )
 async def test_every_example_of_a_page_runs(

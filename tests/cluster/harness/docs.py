@@ -49,6 +49,8 @@ PRODUCTION_PAGE: Final = "docs/operations/production.md"
 """It starts nodes of its own: `test_production_page.py` follows it."""
 HTTP_PAGE: Final = "docs/guides/other-languages.md"
 """It needs curl, a browser and Node.js: `tests/http_clients/` follows it."""
+MODEL_PAGES: Final = ("docs/how-to/debug.md", "docs/how-to/models.md")
+"""They need a server in place of the providers: `test_model_page.py` runs them."""
 API_PAGES: Final = ("docs/reference/api.md", "docs/reference/api/")
 """They are generated from docstrings, whose examples are fragments."""
 PROGRAM_S: Final = 30.0
