@@ -13,6 +13,12 @@ OPERATIONS: Final = 10_000
 MESSAGE_BYTES: Final = 512 * 1024
 """Size of a message for an inbox, as on the nodes. A larger one is refused with 413 before it is converted."""
 
+MUTATION_BYTES: Final = 1024 * 1024
+"""Size of a mutation, as on the nodes. A body with too many values for it is refused with 413 before it is parsed."""
+
+LABEL_BYTES: Final = 200
+"""Size of the id and of the workflow's name of a run, as on the nodes."""
+
 SMALL_BODY_BYTES: Final = 64 * 1024
 """A larger body is parsed on a thread, and with `--forward-tokens` only after a node has accepted the token."""
 

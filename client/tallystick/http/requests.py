@@ -6,7 +6,6 @@ import asyncio
 import re
 from codecs import BOM_UTF8
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
 from datetime import datetime
 from typing import Annotated, Any, Final
 from urllib.parse import unquote
@@ -14,7 +13,6 @@ from urllib.parse import unquote
 from fastapi import Header, Path, Query
 from fastapi.routing import APIRoute
 from pydantic import AfterValidator
-from pydantic_core import SchemaValidator, ValidationError, core_schema
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -26,6 +24,7 @@ from tallystick.errors import Invalid, Reason
 from tallystick.http import limits
 from tallystick.http.auth import admit_early
 from tallystick.http.conditions import refuse_other_conditions
+from tallystick.http.large_bodies import check_large_body, labels_of_start
 from tallystick.http.need import Action, Need, Reads
 from tallystick.json_text import from_text
 
@@ -38,11 +37,6 @@ _ACTIONS: Final[Mapping[str, Action]] = {
     "answer_question": "answer",
 }
 """The action of each route that has a body."""
-
-_NAME: Final = core_schema.with_default_schema(core_schema.str_schema(), default="", on_error="default")
-_START: Final = core_schema.typed_dict_schema({"workflow": core_schema.typed_dict_field(_NAME, required=False)})
-_WORKFLOW: Final = SchemaValidator(core_schema.with_default_schema(_START, default={}, on_error="default"))
-"""Reads the workflow of a start. It makes no Python objects for the rest of the body, as even an error would."""
 
 
 def _without_quotes(text: str | None) -> str | None:
@@ -127,7 +121,9 @@ class StrictRoute(APIRoute):
                 raise HTTPException(415, "the request needs the header Content-Type: application/json")
             if action is not None:
                 request = _JsonRequest(request.scope, request.receive)
-                await admit_early(request, await _need_of(request, action))
+                await admit_early(request, need := await _need_of(request, action))
+                if len(body := await request.body()) > limits.SMALL_BODY_BYTES:
+                    check_large_body(need, body, _without_quotes(request.headers.get("idempotency-key")))
                 await request.json()  # FastAPI would replace the error of a body that is no JSON.
             return await handle(request)
 
@@ -169,14 +165,13 @@ class _JsonRequest(Request):
 
 async def _need_of(request: Request, action: Action) -> Need:
     """Return the need of a request with a body. Anybody can send one, so this does as little with it as possible."""
-    agent, workflow = unquote(request.path_params["agent"]), ""
+    agent = unquote(request.path_params["agent"])
     if action == "write":
         return Need(action, agent, branch=request.query_params.get("branch", MAIN))
     if action != "start":
         return Need(action, agent, question_id=unquote(request.path_params.get("question", "")))
     body = (await request.body()).removeprefix(BOM_UTF8)
-    with suppress(ValidationError):  # It is no JSON.
-        workflow = _WORKFLOW.validate_json(body).get("workflow", "")
+    workflow = labels_of_start(body).get("workflow", "")
     return Need(action, agent, workflow=workflow, body=body.decode(errors="replace"))
 
 
