@@ -11,10 +11,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tallystick import Invalid, pointer, quote, split_pointer, unquote
+from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import decode, encode
 from tallystick.history.diff import same
-from tallystick.runs.json_conversion import argument_json
 from tallystick_node.cli.json_input import read_json
 from tallystick_node.cli.output import indented_json
 from tallystick_node.core.checks import check_name

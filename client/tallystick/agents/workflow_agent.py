@@ -7,14 +7,14 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
-from tallystick._model.conversion import encode_object
+from tallystick._model.conversion import encode_object, to_json
 from tallystick._model.json import JSON, encode, key_text
 from tallystick._model.log import Consistency, Snapshot
 from tallystick._util.signatures import annotation
 from tallystick.agents.agent import Agent
 from tallystick.errors import Invalid
 from tallystick.runs.agent_step import Effect
-from tallystick.runs.json_conversion import from_json, to_json
+from tallystick.runs.json_conversion import from_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.scope import CURRENT, Scope
 from tallystick.schemas.pydantic_models import as_state

@@ -11,13 +11,14 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar, cast
 
+from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.shaped import Shaped
 from tallystick.errors import Invalid, StaleOwner
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import CHILD, function_name, without_partial
-from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope, outside_runs
 

@@ -14,10 +14,10 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from tallystick._model.conversion import argument_json
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid
 from tallystick.runs.identity import call_digest, call_name, call_parts
-from tallystick.runs.json_conversion import argument_json
 from tallystick.runs.step_function import StepCall
 from tallystick.runs.stored_calls import StoredCall, StoredCalls
 

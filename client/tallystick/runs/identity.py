@@ -19,10 +19,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Final
 
+from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON, encode
 from tallystick.errors import Invalid, Reason
-from tallystick.runs.json_conversion import argument_json
 
 ONCE: Final = "once::"
 """The first part of the names of steps that happen once in an agent's life."""

@@ -25,11 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import orjson
 
 from tallystick._model.binary import START_UTF8
-from tallystick._model.conversion import argument_json as argument_json
-from tallystick._model.conversion import is_argument as is_argument
-from tallystick._model.conversion import is_model
-from tallystick._model.conversion import sent_json as sent_json
-from tallystick._model.conversion import to_json as to_json
+from tallystick._model.conversion import is_model, to_json
 from tallystick._model.json import JSON, PayloadRef, decode, encode
 from tallystick._model.secret import Secret
 from tallystick._model.shaped import Shaped, without_shape

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 import orjson
 
 from tallystick import ops
+from tallystick._model.conversion import to_json
 from tallystick._model.json import JSON, decode, encode, split_pointer
 from tallystick._model.log import Operation, OperationKind, Snapshot
 from tallystick.errors import Invalid, Reason
 from tallystick.history.diff import canonical, diff, same
 from tallystick.history.diff_operations import MUTATION_OPERATIONS, cost_bytes, operations
-from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.step_function import STATE as STATE
 from tallystick.schemas.pydantic_models import Model
 from tallystick.schemas.unknown_fields import keep_unknown_fields, keep_unread_fields

@@ -13,13 +13,14 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from tallystick._inspection.closures import file_of
+from tallystick._model.conversion import argument_json, is_argument
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._util import signatures
 from tallystick.errors import Invalid, Reason
 from tallystick.runs import pitfalls
 from tallystick.runs.identity import check_label, function_name, once_name
-from tallystick.runs.json_conversion import Types, argument_json, is_argument
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.retry import GiveUp, RetryPolicy
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 from weakref import WeakSet
 
+from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick.errors import Invalid, QuotaExceeded, Reason
 from tallystick.runs.identity import ASK
-from tallystick.runs.json_conversion import to_json
 from tallystick.runs.log import AgentLog
 from tallystick.runs.replay import Call
 from tallystick.runs.scope import Scope

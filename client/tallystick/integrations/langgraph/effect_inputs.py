@@ -10,10 +10,10 @@ from itertools import islice
 from typing import Any, Final
 
 from tallystick._inspection.closures import captured
+from tallystick._model.conversion import argument_json
 from tallystick._model.digests import digest_of
 from tallystick._model.json import JSON
 from tallystick._model.secret import Secret
-from tallystick.runs.json_conversion import argument_json
 
 _DEPTH: Final = 8
 """How deep an argument that is not JSON is searched for parts that are."""

@@ -13,9 +13,10 @@ from pydantic import BaseModel, Field
 from typing_extensions import TypedDict
 
 from tallystick import Invalid
+from tallystick._model.conversion import to_json
 from tallystick.history.diff import canonical
 from tallystick.outbox.apply_operations import apply_operation
-from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.json_conversion import Types
 from tallystick.runs.state import SpareCopies, StepState
 
 

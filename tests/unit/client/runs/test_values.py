@@ -16,8 +16,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 from tallystick import Invalid
+from tallystick._model.conversion import to_json
 from tallystick._model.digests import digest_of
-from tallystick.runs.json_conversion import Types, to_json
+from tallystick.runs.json_conversion import Types
 
 
 class Colour(enum.Enum):
@@ -89,7 +90,7 @@ def test_a_value_that_contains_itself_is_refused() -> None:
 def test_digests_are_equal_in_every_process() -> None:
     program = (
         "from tallystick._model.digests import digest_of\n"
-        "from tallystick.runs.json_conversion import to_json;"
+        "from tallystick._model.conversion import to_json;"
         "print(digest_of(to_json({'b': {'x', 'y', 'z', 'w'}, 'a': 1})))"
     )
     seen = {
