@@ -65,7 +65,7 @@ def run_seed(
     with (
         SimCluster(nodes=1, seed=seed, skip_idle=False, retention_every_s=1e6) as cluster,
         # Both save time: a process takes over the lease of the killed one, and no call is recorded for a report.
-        patch("tallystick.agents.agent.holder_name", lambda *_: "program"),
+        patch("tallystick.runs.lease.holder_name", lambda *_: "program"),
         patch.object(cluster.timeline, "add_client", lambda *_: None),
     ):
         return cluster.run(lambda _: checking.run(cluster, histories))
