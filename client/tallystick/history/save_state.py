@@ -142,7 +142,8 @@ class StateSaver:
                 if kept.digest == digest(known.state):
                     return known if kept.seq == known.seq else _StateAtSeq(kept.seq, known.state)
         head = await self._head(timeout_s)
-        return known if head.seq == known.seq == 0 else head
+        # A state that was upcast never has the stored digest.
+        return known if head.seq == known.seq and digest(head.state) == digest(known.state) else head
 
     async def _head(self, timeout_s: float | None) -> _StateAtSeq:
         head = await self._agent.rehydrate(tail=0, consistency=Consistency.LINEARIZABLE, timeout_s=timeout_s)
