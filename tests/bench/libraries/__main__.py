@@ -1,4 +1,4 @@
-"""Kills each program after some answers, starts it again, and prints the table of docs/comparison.md."""
+"""Kills each program after some answers, starts it again, and prints the tables of docs/comparison.md."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.bench.libraries.world import SENT, TICKETS, answer_to
 _ROOT = Path(__file__).resolve().parents[3]
 
 
-def sent_by(library: str, program: str, order: str) -> list[list[str]]:
-    """Start a program twice, and return what it has sent."""
+def sent_by(library: str, program: str, change: str, option: str = "") -> tuple[list[list[str]], str]:
+    """Start a program twice. Return what it has sent, and what it has printed the second time."""
     with tempfile.TemporaryDirectory() as folder:
-        for word, code in (("killed", -signal.SIGKILL), (order, 0)):
+        for word, code in (("killed", -signal.SIGKILL), (change, 0)):
             done = subprocess.run(
-                [sys.executable, "-m", f"{__package__}.with_{library.lower()}", program, word],
+                [sys.executable, "-m", f"{__package__}.with_{library.lower()}", program, word, option],
                 cwd=folder,
                 env={"PYTHONPATH": str(_ROOT)},  # without the user's settings for tracing services
                 capture_output=True,
@@ -30,17 +30,17 @@ def sent_by(library: str, program: str, order: str) -> list[list[str]]:
             )
             if done.returncode != code:
                 sys.exit(f"the program with {library} ended with {done.returncode}:\n{done.stderr}")
-        return [line.split() for line in (folder / SENT).read_text().splitlines()]
+        return [line.split() for line in (folder / SENT).read_text().splitlines()], done.stdout + done.stderr
 
 
 def shipment(library: str) -> str:
     """Which carriers shipped the parcel."""
-    return "shipped by " + " and by ".join(carrier for _, carrier in sent_by(library, "fallback", "same"))
+    return "shipped by " + " and by ".join(carrier for _, carrier in sent_by(library, "fallback", "same")[0])
 
 
 def outcome(library: str, order: str) -> str:
     """What the customers got."""
-    sent = sent_by(library, "tickets", order)
+    sent, _ = sent_by(library, "tickets", order)
     counts = Counter(int(ticket) for ticket, _ in sent)
     faults = {
         "never answered": sum(counts[ticket] == 0 for ticket in TICKETS),
@@ -50,9 +50,25 @@ def outcome(library: str, order: str) -> str:
     return ", ".join(f"{count} {fault}" for fault, count in faults.items() if count) or "each answered once"
 
 
+def payment(library: str, change: str, option: str) -> str:
+    """How often the customer was paid, and what the library said."""
+    sent, printed = sent_by(library, "payment", change, option)
+    paid = {0: "not paid", 1: "paid once", 2: "paid twice"}[len(sent)]
+    if "the run is held" in printed:
+        return f"{paid}, and the run is held"
+    return f"{paid}, with a warning" if "may happen twice" in printed else paid
+
+
 if __name__ == "__main__":
     print("| library | continued in the same order | continued in reverse | continued after a fallback |")
     print("|---|---|---|---|")
     for name in ("Tallystick", "DBOS", "LangGraph"):
         cells = [f"{name} {version(name)}", outcome(name, "same"), outcome(name, "reversed"), shipment(name)]
         print("|", " | ".join(cells), "|", flush=True)
+    print("\n| library | after a changed prompt | after a new optional parameter |")
+    print("|---|---|---|")
+    for name, options in {"Tallystick": ["", "strict=True", "identified_by"], "DBOS": [""], "LangGraph": [""]}.items():
+        for option in options:
+            title = f"{name} with `{option}`" if option else f"{name} {version(name)}"
+            cells = [title, payment(name, "prompt", option), payment(name, "parameter", option)]
+            print("|", " | ".join(cells), "|", flush=True)

@@ -9,9 +9,12 @@ from tests.bench.libraries.world import (
     ask_model,
     confirm,
     in_order,
+    pay,
+    prompt,
     send_answer,
     ship_by_express,
     ship_by_post,
+    write_note,
 )
 
 DBOS(
@@ -24,6 +27,7 @@ DBOS(
 )
 draft, send = DBOS.step()(ask_model), DBOS.step()(send_answer)
 express, post, confirmed = map(DBOS.step(), (ship_by_express, ship_by_post, confirm))
+note, paid = map(DBOS.step(), (write_note, pay))
 
 
 @DBOS.workflow()
@@ -41,7 +45,14 @@ def ship(tickets):
     confirmed()
 
 
+@DBOS.workflow()
+def refund(tickets):
+    paid(1, note(prompt()))
+    confirmed()
+
+
+program = {"tickets": support, "fallback": ship, "payment": refund}[sys.argv[1]]
 DBOS.launch()
 with SetWorkflowID("support"):
-    DBOS.start_workflow(ship if "fallback" in sys.argv else support, TICKETS).get_result()
+    DBOS.start_workflow(program, TICKETS).get_result()
 DBOS.destroy()

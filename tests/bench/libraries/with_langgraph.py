@@ -10,13 +10,17 @@ from tests.bench.libraries.world import (
     ask_model,
     confirm,
     in_order,
+    pay,
+    prompt,
     send_answer,
     ship_by_express,
     ship_by_post,
+    write_note,
 )
 
 draft, send = task(ask_model), task(send_answer)
 express, post, confirmed = map(task, (ship_by_express, ship_by_post, confirm))
+note, paid = map(task, (write_note, pay))
 
 with SqliteSaver.from_conn_string("agents.db") as saver:
 
@@ -33,6 +37,11 @@ with SqliteSaver.from_conn_string("agents.db") as saver:
             post().result()
         confirmed().result()
 
-    program = ship if "fallback" in sys.argv else support
+    @entrypoint(checkpointer=saver)
+    def refund(tickets):
+        paid(1, note(prompt()).result()).result()
+        confirmed().result()
+
+    program = {"tickets": support, "fallback": ship, "payment": refund}[sys.argv[1]]
     config = {"configurable": {"thread_id": "support"}}
     program.invoke(None if saver.get(config) else TICKETS, config, durability="sync")

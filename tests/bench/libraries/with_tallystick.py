@@ -8,13 +8,18 @@ from tests.bench.libraries.world import (
     ask_model,
     confirm,
     in_order,
+    pay,
+    prompt,
     send_answer,
     ship_by_express,
     ship_by_post,
+    write_note,
 )
 
 draft, send = tallystick.step(ask_model), tallystick.step(send_answer)
 express, post, confirmed = map(tallystick.step(attempts=1), (ship_by_express, ship_by_post, confirm))
+note = tallystick.step(write_note)
+paid = tallystick.step(identified_by="order")(pay) if "identified_by" in sys.argv else tallystick.step(pay)
 
 
 def support(agent, tickets):
@@ -30,5 +35,17 @@ def ship(agent, tickets):
     confirmed()
 
 
+@tallystick.workflow(strict="strict=True" in sys.argv)
+def refund(agent, tickets):
+    paid(1, note(prompt()))
+    confirmed()
+
+
+program = {"tickets": support, "fallback": ship, "payment": refund}[sys.argv[1]]
 with tallystick.sync.connect("./agents", timeout_s=60) as client:
-    client.agent("support").run(ship if "fallback" in sys.argv else support, TICKETS)
+    try:
+        client.agent("support").run(program, TICKETS)
+    except tallystick.Conflict as error:
+        if "held" not in str(error):
+            raise
+        print("the run is held")

@@ -46,3 +46,24 @@ def ship_by_post() -> None:
 def confirm() -> None:
     """The step after the shipment, in which the first start is killed."""
     ask_model(KILLED_AFTER + 1)
+
+
+def prompt() -> str:
+    """The next version of the program may have one more word in it."""
+    return "Write a short note" if "prompt" in sys.argv else "Write a note"
+
+
+def write_note(prompt: str) -> str:
+    """The model words its note differently for each prompt."""
+    return f"note-{len(prompt)}"
+
+
+if "parameter" in sys.argv:
+
+    def pay(order: int, note: str, currency: str = "EUR", *, effect_key: str = "") -> None:
+        send_answer(order, note)
+
+else:
+
+    def pay(order: int, note: str, *, effect_key: str = "") -> None:
+        send_answer(order, note)
